@@ -380,10 +380,11 @@ def _read_queue(options: Section) -> QueueOptions:
             section = section.subsection(part, {})
         section.reject(key, finding.message, finding.hint)
     minimum, maximum = opts.limit or DEFAULT_LIMIT
+    weight = options.integer("weight", 1, maximum=queue_opts.MAX_WEIGHT) or 1
     return QueueOptions(
         limit=maximum,
         min_limit=minimum if minimum < maximum else None,
-        limits=_read_partition_options(options, opts.limits),
+        limits=_read_partition_options(options, replace(opts.limits, weight=weight)),
         notify=options.choice("notify", "auto", NOTIFY_MODES) if "notify" in options.values else None,
         paused=options.flag("paused", False),
     )

@@ -75,7 +75,8 @@ class Limits:
 
     With a partition, ``global_limit`` applies to each partition key instead of the whole queue, and defaults
     to the claiming worker's local limit. Two options of a partition are outside the contract: ``total_limit``
-    caps all keys together, and with ``fair`` the keys take turns and have no default cap.
+    caps all keys together, and with ``fair`` the keys take turns and have no default cap. So is ``weight``,
+    the queue's share of what it competes for with other queues (``records.turns``).
     """
 
     global_limit: int | None = None
@@ -83,6 +84,7 @@ class Limits:
     partition: Partition | None = None
     total_limit: int | None = None
     fair: bool = False
+    weight: int = 1
 
     @property
     def queue_limit(self) -> int | None:

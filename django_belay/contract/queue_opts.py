@@ -16,14 +16,15 @@ from django_belay.contract.job import JSON
 
 #: The only keys that may be stored. The Elixir SDK stops syncing its queues if it finds an unknown key.
 KEYS: Final = ("limit", "global_limit", "rate", "partition")
-#: The options of a partition that only the settings can give.
-SETTINGS_KEYS: Final = ("total_limit", "fair")
+#: The options that only the settings can give.
+SETTINGS_KEYS: Final = ("total_limit", "fair", "weight")
 BOUND_KEYS: Final = ("min", "max")
 RATE_FLAGS: Final = ("strict", "per_key")
 RATE_KEYS: Final = ("allowed", "period", "resource", "estimate", *RATE_FLAGS)
 
 #: The maximum concurrency of a queue in one process.
 MAX_LIMIT: Final = 10_000
+MAX_WEIGHT: Final = 1_000
 #: One year. A longer rate limit period is probably in the wrong unit.
 MAX_PERIOD_S: Final = 366 * 86_400
 

@@ -34,11 +34,15 @@ class QueueTable:
 
     Args:
         reports: Whether to log invalid rows. Only one process per worker does, to avoid duplicates.
+
+    Attributes:
+        weights: The weights other than 1, including those of the queues that only other workers serve.
     """
 
     def __init__(self, options: WorkerOptions, *, reports: bool = False) -> None:
         self._static = options.queues
         self._known = {**options.other_queues, **options.queues}
+        self.weights = {name: one.limits.weight for name, one in self._known.items() if one.limits.weight > 1}
         self._node = options.node_name
         self._serves_dynamic_queues = options.serves_dynamic_queues
         self._reports = reports

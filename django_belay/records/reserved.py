@@ -336,6 +336,7 @@ SLICE = _rate("$slice:<limit>:<key>", "The usage of a strict limit in a hundredt
 MIRROR = _rate("$mirror:<limit>", "The part of a window's usage that slices also count.")
 PAUSE = _rate("$pause:<limit>:<key>", "A `RetryAfter` holds back the steps that have this rate limit.")
 TICKET = _rate("$ticket:<limit>:<key>", "The place of a step that waits for its rate limit.")
+SHARE = _rate("$share:<limit>:<queue>", "What a queue has taken from a step's rate limit outside its turns.")
 _rate("$strict:<queue>", "The queue's rate limit is strict.", kept=Lifetime.QUEUE)
 _rate("$per_key:<queue>", "The queue's rate limit applies to each partition key.", kept=Lifetime.QUEUE)
 _rate("$imported:<job>:<time>", "A receipt that prevents a second import of a job.", kept=Lifetime.ALWAYS)

@@ -18,13 +18,14 @@ Moving a job that has the time in ``IN_LINE`` makes it due, so that it joins aga
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job
-from django_belay.records.reserved import WAITER_SCOPE
+from django_belay.records.reserved import SHARE, WAITER_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 
@@ -37,6 +38,8 @@ SEARCH_INTERVAL: Final = timedelta(milliseconds=250)
 #: A job that is moved ahead of woken ones gets an earlier ``ready_at``. Its expiry and its reported delay count from
 #: that time, or from its insertion if that is later. It isn't moved if they would start more than this much earlier.
 MAX_ADVANCE_MS: Final = 10
+#: The time that one counter of ``get_share_counter()`` covers, and for how long it is kept for the next search.
+SHARE_WINDOW_MS, SHARE_TTL_MS = 60_000, 7_200_000
 
 
 class WaiterName(NamedTuple):
@@ -97,6 +100,20 @@ class WakeUp(NamedTuple):
         return {name: value for name, value in values.items() if value is not None}
 
 
+class Share(NamedTuple):
+    """A queue's account with a line, in a project with weights.
+
+    Attributes:
+        lead: Its result of ``Turns.get_lead()``.
+        window: The latest of its counters that has been charged. See ``get_share_counter()``.
+        charged: The value of that counter at the time.
+    """
+
+    lead: float
+    window: int
+    charged: int
+
+
 @dataclass(slots=True, kw_only=True)
 class LineState:
     """The state that is kept between searches of a line. Times are Unix times in milliseconds.
@@ -110,8 +127,8 @@ class LineState:
         front: For each queue, the waiter that the last search would have woken next. If there was none, the first
             job that has joined since.
         queue: The queue that had the last turn.
-        cursors: The last turn of each level and the empty range of each priority. They share a field, so
-            use their methods.
+        cursors: The last turn of each level, the empty range of each priority and the ``Share`` of each queue.
+            They have one field, because the workers of 2.0 accept no other. Use their methods.
         watched: The woken jobs that have yet to be seen starting. See ``storage.base.late_jobs``.
     """
 
@@ -153,6 +170,13 @@ class LineState:
     def set_empty_range(self, priority: str, start_ms: int, end_ms: int) -> None:
         self.cursors[priority] = f"{start_ms}:{end_ms}"
 
+    def pop_shares(self) -> dict[str, Share]:
+        queues = [prefix for prefix in self.cursors if len(prefix) == QUEUE_END]
+        return {queue: Share(*json.loads(self.cursors.pop(queue))) for queue in queues}
+
+    def set_share(self, queue: str, share: Share) -> None:
+        self.cursors[queue] = json.dumps(share)
+
     def drop_unused_cursors(self) -> None:
         """Forget the levels and priorities that come before all waiters of their queue."""
         self.cursors = {
@@ -176,6 +200,12 @@ def get_key_prefix(key_hash: str) -> str:
 
 def get_queue_prefix(key_hash: str, queue: str) -> str:
     return get_key_prefix(key_hash) + _to_digits(queue, QUEUE_END - KEY_END)
+
+
+def get_share_counter(limit_name: str, queue_prefix: str, now: datetime) -> tuple[str, int]:
+    """Return the ``bucket`` and ``window_start`` of the row that counts a queue's calls outside its turns."""
+    window = to_ms(now) // SHARE_WINDOW_MS * SHARE_WINDOW_MS + SHARE_TTL_MS
+    return f"{SHARE}{json.dumps(limit_name)}:{queue_prefix}", window
 
 
 def get_priority_prefix(key_hash: str, queue: str, priority: int) -> str:

@@ -44,6 +44,7 @@ from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.reports import decode_reports
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 from django_belay.records.step_history import find_foreign_step
+from django_belay.records.turns import Turns
 from django_belay.registry import registry
 from django_belay.storage.base import (
     Ack,
@@ -136,7 +137,7 @@ def drain(
 
     The jobs see the test's uncommitted data, but their own transactions behave as in a worker. Jobs that they
     enqueue also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are
-    reconciled, and priorities, limits and pauses apply. Queues take turns.
+    reconciled, and priorities, limits and pauses apply. Queues take turns, in proportion to their weights.
     Only the timeouts of steps are enforced. A backoff that a step spends in place takes no time.
 
     Args:
@@ -281,13 +282,25 @@ class _Drain:
         runs_before = len(self._runs)
         while self._is_below_limit():
             before = len(self._runs)
-            for queue in self._active_queues():
-                now = self._clock.now()
-                if self._is_below_limit() and (job := self._claim(queue, now)) is not None:
-                    self._run(job, now)
+            self._run_round()
             if len(self._runs) == before:
                 break
         return len(self._runs) > runs_before
+
+    def _run_round(self) -> None:
+        """Give each queue as many turns as its weight."""
+        active = {queue.name: queue for queue in self._active_queues()}
+        turns = Turns(self._services.queues.weights)
+        left = {name: turns.weights.get(name, 1) for name in active}
+        for name in turns.order(left):
+            now = self._clock.now()
+            job = self._claim(active[name], now) if self._is_below_limit() else None
+            if job is not None:
+                turns.serve(name)
+                self._run(job, now)
+            left[name] -= 1
+            if job is None or not left[name]:
+                del left[name]
 
     def _active_queues(self) -> list[QueueInfo]:
         """Return the queues to claim from, excluding paused queues."""

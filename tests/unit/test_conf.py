@@ -259,12 +259,14 @@ def test_repr_omits_secrets() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        ({"weight": 0}, "Use an integer from 1 to 1,000"),
+        ({"weight": 0.5}, "Use an integer from 1 to 1,000"),
         ({"fair": True}, "requires a 'partition'"),
         ({"total_limit": "5"}, "use 'global_limit'"),
         ({"partition": "meta:k", "total_limit": 0}, "Use an integer from 1"),
         ({"partition": "meta:k", "fair": "tenant"}, "tenant"),
     ],
 )
-def test_invalid_options_of_a_partition(options: dict[str, object], message: str) -> None:
+def test_invalid_options_that_only_the_settings_give(options: dict[str, object], message: str) -> None:
     [problem] = conf.read({"QUEUES": {"q": options}})[1]
     assert message in f"{problem.message} {problem.hint}"

@@ -101,6 +101,8 @@ def _list_limits(
 def _wake(services: Services, limit: StepLimit, skipped: Collection[str], lead: timedelta) -> datetime | None:
     while True:
         now = services.clock.now()
-        room_at = services.storage.wake_step_waiters(limit, skipped=list(skipped), lead=lead, now=now)
+        room_at = services.storage.wake_step_waiters(
+            limit, skipped=list(skipped), weights=services.queues.weights, lead=lead, now=now
+        )
         if room_at is None or room_at > now:
             return room_at

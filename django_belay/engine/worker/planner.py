@@ -23,6 +23,7 @@ from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
 from django_belay.exceptions import Contended
+from django_belay.records.turns import Turns
 from django_belay.storage.base import ClaimRound, Demand, LimitedDemand
 
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
@@ -113,6 +114,7 @@ class Planner:
         # The queues, as the latest round saw them.
         self.queues: Mapping[str, QueueOptions] = {}
         self._adaptive = AdaptiveLimits()
+        self._turns = Turns(services.queues.weights)
         self.concurrency: Mapping[str, int] = {}
         self.has_full_queue = False
         self._empty_rounds: Counter[str] = Counter()  # The number of rounds in a row without a job.
@@ -155,10 +157,10 @@ class Planner:
         capacities = get_capacities(self.concurrency, self._slots.running, active)
         self.has_full_queue = any(capacity <= 0 for _, capacity in capacities)
 
-        # The order changes in every round, so that each queue gets its part of scarce slots.
+        # The order changes in every round, so that each queue gets its part of a rate that it shares.
         quiet = {queue for queue in active if self._empty_rounds[queue] >= QUIET_AFTER}
         candidates = rotate_queues(capacities, self.rounds, quiet=quiet)
-        shares = share_slots(free, candidates, quiet=quiet)
+        shares = share_slots(free, candidates, self._turns, quiet=quiet)
         ahead = self._take_shares_ahead(active)
         for queue, share in ahead.items():
             shares[queue] = shares.get(queue, 0) + share

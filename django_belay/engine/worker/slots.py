@@ -7,8 +7,10 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence
+from itertools import islice
 
 from django_belay.engine.options import QueueOptions
+from django_belay.records.turns import Turns
 
 # Times for poke_in() that are further away than this, or beyond this many, are left to polling.
 MAX_TIMER_S = 60.0
@@ -145,31 +147,45 @@ class AdaptiveLimits:
 
 
 def share_slots(
-    free: int, capacities: Sequence[tuple[str, int]], *, quiet: Collection[str] = ()
+    free: int,
+    capacities: Sequence[tuple[str, int]],
+    turns: Turns | None = None,
+    *,
+    quiet: Collection[str] = (),
 ) -> dict[str, int]:
-    """Divide free slots equally among queues, redistributing the slots that a queue cannot use.
+    """Divide free slots among queues in proportion to their weights, redistributing those that a queue cannot use.
 
     Args:
-        capacities: Each queue with the number of jobs it may still start. Earlier queues win scarce slots.
+        capacities: Each queue with the number of jobs it may still start.
+        turns: Has the weights, and decides who gets the slots that can't be divided. By default, earlier queues do.
         quiet: Recently empty queues. While others are busy, these get one slot each, and a quarter of the slots in all.
     """
-    open_queues = [(queue, capacity) for queue, capacity in capacities if capacity > 0]
-    if quiet and not all(queue in quiet for queue, _ in open_queues):
-        empty = [(queue, 1) for queue, _ in open_queues if queue in quiet]
-        open_queues = [entry for entry in open_queues if entry[0] not in quiet] + empty[: max(free // 4, 1)]
-    shares: dict[str, int] = {}
-    remaining = dict(open_queues)
-    while free > 0 and remaining:
-        share = max(free // len(remaining), 1)
-        for queue in list(remaining):
-            granted = min(share, remaining[queue], free)
-            if granted:
-                shares[queue] = shares.get(queue, 0) + granted
-            free -= granted
-            remaining[queue] -= granted
-            if not remaining[queue]:
-                del remaining[queue]
-    return shares
+    turns = turns or Turns({})
+    open_queues = {queue: capacity for queue, capacity in capacities if capacity > 0}
+    room = {queue: capacity for queue, capacity in open_queues.items() if queue not in quiet} or open_queues
+    spare = max(min(max(free // 4, 1), free - len(room)), 0)
+    shares = dict.fromkeys(room, 0) | dict.fromkeys(
+        [queue for queue in open_queues if queue not in room][:spare], 1
+    )
+    free -= len(shares) - len(room)
+
+    def grant(queue: str, count: int) -> None:
+        nonlocal free
+        count = min(count, room[queue])
+        free -= count
+        shares[queue] += count
+        room[queue] -= count
+        if not room[queue]:
+            del room[queue]
+
+    # A whole round of turns leaves their order as it is.
+    while room and (rounds := free // sum(turns.weights.get(queue, 1) for queue in room)) > 0:
+        for queue in list(room):
+            grant(queue, rounds * turns.weights.get(queue, 1))
+    for queue in islice(turns.order(room), max(free, 0)) if room else ():
+        turns.serve(queue)
+        grant(queue, 1)
+    return {queue: share for queue, share in shares.items() if share}
 
 
 def rotate_queues(
@@ -177,8 +193,8 @@ def rotate_queues(
 ) -> list[tuple[str, int]]:
     """Return the queues with capacity, rotated by ``offset``, with recently empty queues last.
 
-    Busy queues rotate separately. Otherwise a queue listed after five empty, paused or full queues would get
-    the only free slot six times as often as the others.
+    Busy queues rotate separately. Otherwise a queue listed after five empty, paused or full queues would be
+    first six times as often as the others.
     """
     busy = deque(entry for entry in capacities if entry[1] > 0 and entry[0] not in quiet)
     empty = deque(entry for entry in capacities if entry[1] > 0 and entry[0] in quiet)

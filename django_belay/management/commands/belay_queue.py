@@ -10,6 +10,7 @@ from django_belay import conf, queues
 from django_belay._api import queue_names
 from django_belay._api.elixir import find_elixir_queues, get_override_warning
 from django_belay.contract import queue_opts
+from django_belay.contract.admission import Limits
 from django_belay.db import storage_for_client
 from django_belay.management import arguments, output
 from django_belay.parsing import parse_queue_option, suggest
@@ -198,8 +199,9 @@ def _as_json(info: QueueInfo) -> dict[str, Any]:
 
 def _get_effective(info: QueueInfo) -> dict[str, Any]:
     """Return the options that are set, including those that only the settings can give."""
-    extra = {key: getattr(info.effective.limits, key) for key in queue_opts.SETTINGS_KEYS}
-    return queue_opts.to_json(info.effective) | {key: value for key, value in extra.items() if value}
+    limits, defaults = info.effective.limits, Limits()
+    changed = [key for key in queue_opts.SETTINGS_KEYS if getattr(limits, key) != getattr(defaults, key)]
+    return queue_opts.to_json(info.effective) | {key: getattr(limits, key) for key in changed}
 
 
 def _row(info: QueueInfo) -> tuple[Any, ...]:
@@ -209,6 +211,8 @@ def _row(info: QueueInfo) -> tuple[Any, ...]:
         effective["global_limit"] = f"{per_key}{limits.total_limit} in total"
     if limits.fair:
         effective["partition"] = f"{output.printable(effective['partition'])}, fair"
+    if limits.weight > 1:
+        effective["limit"] = f"{output.printable(effective['limit'])}, weight {limits.weight}"
     sources = {"settings": info.in_settings, "override": queues.has_overrides(info)}
     return (
         info.name,

@@ -69,10 +69,17 @@ class RateStorage(Protocol):
 
     @write(repeatable=True)
     def wake_step_waiters(
-        self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
+        self,
+        limit: StepLimit,
+        *,
+        skipped: Sequence[str],
+        weights: Mapping[str, int],
+        lead: timedelta,
+        now: datetime,
     ) -> datetime | None:
         """Wake a job for each unit that is free within ``lead``, except in the ``skipped`` queues.
 
+        The others take turns in proportion to their ``weights``, which default to 1.
         Return when to call this again: ``now`` to finish the search, or when a full limit will have room.
         """
 

@@ -3,6 +3,9 @@
 Queues take turns. Each serves its first level first, and the groups of that level take turns. Those that can't run
 are passed over (``late_jobs``): they get no units, and no step gives way to them.
 
+A turn is one call, but a woken job may make more, and a new one may find room. In a project with weights, each queue
+counts those calls (``step_lines.get_share_counter()``), and the next search delays its turns by as many.
+
 A woken job gets a ticket, which keeps its unit from later callers until the job is late. It also gets back its place
 in its queue. For example, a job was due at 9:00 and parked at 9:01. It is woken at 9:30, when the oldest due job of
 its priority is from 9:28. It goes just before that job, which is the same place as 9:00 would give it. Its
@@ -13,7 +16,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_right
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime, timedelta
 from itertools import chain, groupby, zip_longest
@@ -33,10 +36,12 @@ from django_belay.records.step_lines import (
     LEAD,
     SEARCH_INTERVAL,
     LineState,
+    Share,
     WaiterName,
     WakeUp,
     get_last_name,
 )
+from django_belay.records.turns import Turns
 from django_belay.storage.base.late_jobs import Levels
 from django_belay.storage.base.waiters import LineReader, Waiter, Wake
 
@@ -174,12 +179,19 @@ class Search(_Walk):
         self._is_cut_short = False
         self.room_at: datetime | None = None
 
-    def run(self, read: ReadCounts, skipped: Collection[str]) -> None:
+    def run(self, read: ReadCounts, skipped: Collection[str], weights: Mapping[str, int]) -> None:
         """Fill the room that the limit has, except from the ``skipped`` queues, and find the line's new front."""
         limit, now, state = self._limit, self._now, self.state
         usage = self._begin(read)
         self._first_room = self._room
-        self._take_turns(skipped)
+        shares = state.pop_shares()
+        turns = Turns(
+            {step_lines.get_queue_prefix(limit.key_hash, queue): weights[queue] for queue in weights},
+            {queue: share.lead for queue, share in shares.items()},
+        )
+        queues = {*shares, *state.floors} if weights else ()
+        counters = {queue: self._charge(read, turns, queue, shares.get(queue)) for queue in queues}
+        self._take_turns(turns, skipped)
         self._wake_chosen()
         # Tickets are left out, because their callers may never use them.
         free_at = usage.without_tickets().find_room(limit, 1, now) - self._lead
@@ -191,26 +203,40 @@ class Search(_Walk):
         state.due, state.signature, state.watched = to_ms(due), limit.signature, dict(self._levels.dump())
         state.front = [next(names).text for _, names in groupby(sorted(self._front), lambda one: one.queue)]
         state.drop_unused_cursors()
+        if self._front or self._is_cut_short:  # A queue owes nothing for what no other job was waiting for.
+            for queue, counter in counters.items():
+                state.set_share(queue, Share(turns.get_lead(queue), *counter))
 
     def _must_stop(self) -> bool:
         self._is_cut_short |= len(self._seen) >= MAX_READ and bool(self.stale or self.wakes or self._chosen)
         return self._is_cut_short
 
-    def _take_turns(self, skipped: Collection[str]) -> None:
+    def _charge(self, read: ReadCounts, turns: Turns, queue: str, share: Share | None) -> tuple[int, int]:
+        """Charge a queue for its calls since the last search. Return its latest counter's window and value."""
+        bucket, window = step_lines.get_share_counter(self._limit.name, queue, self._now)
+        counts = read(bucket, share.window if share else window, sys.maxsize)
+        if share:
+            turns.charge(queue, max(sum(counts.values()) - share.charged, 0))
+        return max(counts.items(), default=(window, 0))
+
+    def _take_turns(self, turns: Turns, skipped: Collection[str]) -> None:
         state = self.state
         passed = {step_lines.get_queue_prefix(self._limit.key_hash, queue) for queue in skipped}
         ordered = sorted(state.floors.keys() - passed, key=lambda queue: (queue <= state.queue, queue))
-        queues = deque(map(self._walk_queue, ordered))
-        while queues and not self._is_cut_short:
-            queue = queues.popleft()
-            waiter = next(queue, None)
+        walks = {queue: self._walk_queue(queue) for queue in ordered}
+        for queue in turns.order(walks):
+            if self._is_cut_short:
+                return
+            waiter = next(walks[queue], None)
             if waiter and self._room > 0:
-                queues.append(queue)
+                turns.serve(queue)
                 self._chosen.append(waiter)
                 self._room -= waiter.units
-                state.queue = waiter.name.queue
+                state.queue = queue
                 state.set_last_turn(waiter.name)
-            elif waiter:
+                continue
+            del walks[queue]
+            if waiter:
                 self._front.append(waiter.name)
 
     def _pass_over(self, head: WaiterName) -> None:

@@ -61,7 +61,13 @@ class StepLineMixin(BookmarkMixin):
         return [(name, key, signature) for name, key, signature in rows]
 
     def wake_step_waiters(
-        self, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
+        self,
+        limit: StepLimit,
+        *,
+        skipped: Sequence[str],
+        weights: Mapping[str, int],
+        lead: timedelta,
+        now: datetime,
     ) -> datetime | None:
         params = _get_params(limit, now=now)
         timeouts = timeout_params(None if self.session.is_joined() else MAX_WAIT_MS)
@@ -69,15 +75,19 @@ class StepLineMixin(BookmarkMixin):
         def operation(transaction: Transaction) -> datetime | None:
             transaction.send("lock_step_line", params | timeouts)
             stored = transaction.send("read_step_line", params)
-            counters = {
-                bucket: transaction.send("read_counters", {"bucket": bucket, "first": first, "last": last})
-                for bucket, first, last in limit.list_ranges(now)
-            }
+
+            def request(bucket: str, first: int, last: int) -> Callable[[], Rows]:
+                return transaction.send("read_counters", {"bucket": bucket, "first": first, "last": last})
+
+            def read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
+                return {row[0]: row[1] for row in (counters.get(bucket) or request(bucket, first, last))()}
+
+            counters = {bucket: request(bucket, *bounds) for bucket, *bounds in limit.list_ranges(now)}
             if not stored():
                 return None
             state = LineState(**stored()[0][0])
             search = Search(_Reader(transaction.run, limit), limit, state, lead=lead, now=now)
-            search.run(lambda bucket, *_: {row[0]: row[1] for row in counters[bucket]()}, skipped)
+            search.run(read_counts, skipped, weights)
             wakes = _dump([_encode_wake(wake) for wake in search.wakes])
             result = {
                 "wakes": wakes,

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.admission import Limits
 from django_belay.contract.job import Lease
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import planner, producer
@@ -156,6 +157,17 @@ def test_two_backlogs_share_one_slot_equally(make_child: MakeChild) -> None:
     worker.start()
     eventually(lambda: len(finished) >= 60)
     assert 20 <= finished[:60].count("one") <= 40
+
+
+def test_backlogs_share_concurrency_by_weight(make_child: MakeChild) -> None:
+    finished: list[str] = []
+    queues = {"free": QueueOptions(), "pro": QueueOptions(limits=Limits(weight=3))}
+    worker = make_child(lambda ctx: finished.append(ctx.job.queue), queues=queues, concurrency=1)
+    for queue in ["free"] * 12 + ["pro"] * 20:
+        worker.add(queue)
+    worker.start()
+    eventually(lambda: len(finished) >= 20)
+    assert finished[:20].count("free") == 5
 
 
 def test_empty_queue_does_not_slow_down_backlog(make_child: MakeChild) -> None:

@@ -6,11 +6,12 @@
 
 import os
 import random
+from collections import Counter
 from contextlib import closing
 
 import pytest
 
-from tests.behaviour.simulation.mix import make_mix
+from tests.behaviour.simulation.mix import make_mix, make_tiers
 from tests.behaviour.simulation.rules import RULES
 from tests.behaviour.simulation.site import Site
 from tests.behaviour.simulation.virtual_time import VirtualTime
@@ -47,3 +48,25 @@ def test_waiting_job_is_served_and_seen(request, monkeypatch, backend, seed):
         site.run()
         broken = [sentence for rule in RULES for sentence in rule(site)]
     assert not broken, f"{' '.join(broken)}\n{mix}"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("shapes", "tolerance"),
+    [
+        pytest.param([("single", 1)] * 3, 0.1, id="one call"),
+        pytest.param([("loop", 8), ("loop", 3), ("single", 1)], 0.15, id="more calls in the light queues"),
+        pytest.param([("loop", None)] * 3, 0.3, id="a slot for every job"),
+    ],
+)
+@pytest.mark.parametrize("backend", ["journal", "postgres"])
+def test_queues_share_a_limit_by_weight(request, monkeypatch, backend, shapes, tolerance):
+    mix = make_tiers(shapes)
+    with closing(VirtualTime()) as loop:
+        loop.install(monkeypatch)
+        site = Site(mix, request.getfixturevalue(f"{backend}_store"), loop)
+        site.run()
+    calls = Counter(queue.weight for at, queue in site.queues_served if 6 < at < mix.duration_s)
+    assert calls == pytest.approx(
+        {weight: calls.total() * weight / 14 for weight in (1, 3, 10)}, rel=tolerance
+    )

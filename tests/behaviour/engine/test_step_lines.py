@@ -52,9 +52,10 @@ class Site:
         self.calls.clear()
         self.runs = 0
 
-    def deploy(self, allowed, *others):
+    def deploy(self, allowed, *others, weight=1):
         rates = {"api": (Rate(allowed=allowed, period_s=60, strict=True), *others)}
-        queues = {"default": QueueOptions(), "other": QueueOptions(), "fair": FAIR, "keyed": KEYED}
+        other = QueueOptions(limits=Limits(weight=weight))
+        queues = {"default": QueueOptions(), "other": other, "fair": FAIR, "keyed": KEYED}
         self.bench = Workbench(self.store, self.clock, rates=rates, queues=queues)
         self.bench.services = replace(self.bench.services, skips_backoffs=True)
         self.bench.hook()
@@ -128,6 +129,38 @@ def test_queues_take_turns_whatever_their_priorities(site):
     site.add("a", 3, priority=-10)
     site.add("b", 2, queue="other")
     assert site.serve(3) == [["a", "b"], ["a", "b"], ["a"]]
+
+
+@pytest.mark.parametrize("allowed", [1, 4])
+def test_queues_take_turns_in_proportion_to_their_weights(site, allowed):
+    """Nothing is running between the turns, and the tenants of a fair queue share its turns."""
+    site.add("a", 2, queue="fair")
+    site.add("b", 2, queue="fair")
+    site.add("heavy", 8, queue="other")
+    site.deploy(allowed, weight=3)
+    assert sorted(chain(*site.serve(8 // allowed))) == ["a", "b", *["heavy"] * 6]
+
+
+def test_queue_saves_up_no_turns_while_it_has_no_waiter(site):
+    site.deploy(1, weight=2)
+    site.add("light", 7)
+    site.serve(4)
+    site.add("heavy", 6, queue="other")
+    assert site.serve(4).count(["light"]) == 1
+
+
+def test_calls_outside_a_turn_delay_the_next_ones(site):
+    site.add("light", 4)
+    site.add("heavy", 9, queue="other")
+    site.deploy(1, weight=2)
+    assert sorted(site.serve(3)) == [["heavy"], ["heavy"], ["light"]]
+    for _ in range(2):
+        site.clock.advance(CYCLE)
+        site.add("before the search")
+    assert site.calls == ["before the search"] * 2
+    site.calls.clear()
+    assert site.serve(4) == [["heavy"]] * 4
+    assert ["light"] in site.serve(3)
 
 
 def test_tenants_take_turns_across_periods(site):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, field
+from typing import Any
 
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.options import QueueOptions
@@ -34,6 +36,7 @@ class Queue:
     connections: int | None
     outage: str | None
     calls_per_job: int | None = None
+    weight: int = 1
 
     @property
     def usable_slots(self) -> int:
@@ -42,7 +45,7 @@ class Queue:
     @property
     def options(self) -> QueueOptions:
         partition = Partition(column="input", key="tenant") if self.is_fair else None
-        limits = Limits(partition=partition, fair=self.is_fair, rate=self.rate)
+        limits = Limits(partition=partition, fair=self.is_fair, rate=self.rate, weight=self.weight)
         return QueueOptions(limit=self.slots, limits=limits)
 
 
@@ -112,6 +115,42 @@ def make_mix(seed: int) -> Mix:
     if seed % 4 == 3:
         _crowd(mix, rng)
     return mix
+
+
+def make_tiers(shapes: list[tuple[str, int | None]]) -> Mix:
+    """Return a mix without events, whose queues have the weights 1, 3 and 10 and these shapes and calls per job."""
+    plain: dict[str, Any] = {
+        "is_fair": False,
+        "rate": None,
+        "priority": 0,
+        "standing": 0,
+        "connections": None,
+        "outage": None,
+    }
+    return Mix(
+        rate=Rate(allowed=20, period_s=2, strict=True),
+        keys=1,
+        step_s=0.04,
+        gathered_step_s=0.04,
+        other_s=0,
+        outage=(0, 0),
+        urgent_at=math.inf,
+        newcomer_at=math.inf,
+        retry_after_at=None,
+        is_spread=True,
+        queues=[
+            Queue(
+                name=f"w{weight}",
+                weight=weight,
+                slots=10,
+                tenants=5,
+                shape=shape,
+                calls_per_job=calls,
+                **plain,
+            )
+            for weight, (shape, calls) in zip((1, 3, 10), shapes, strict=True)
+        ],
+    )
 
 
 def _crowd(mix: Mix, rng: random.Random) -> None:

@@ -82,6 +82,7 @@ class Site:
 
     Attributes:
         calls: The times at which the calls of each key started.
+        queues_served: The time and the queue of each call.
         starts: The times at which the runs of each queue started.
         first_starts: The same for the first run of each job.
         units: The number of units that the storage has given out.
@@ -94,6 +95,7 @@ class Site:
         self.mix, self.storage, self.loop = mix, storage, loop
         self.callers: list[Caller] = []
         self.calls: defaultdict[int, list[float]] = defaultdict(list)
+        self.queues_served: list[tuple[float, Queue]] = []
         self.starts: defaultdict[str, list[float]] = defaultdict(list)
         self.first_starts: defaultdict[str, list[float]] = defaultdict(list)
         self.bystanders: list[Bystander] = []
@@ -219,6 +221,7 @@ class Site:
         caller.left -= 1
         caller.served_at = caller.served_at or now
         self.calls[caller.key].append(now)
+        self.queues_served.append((now, caller.queue))
 
     def _add(self, queue: Queue, kind: str, tenant: int, count: int, priority: int) -> Caller:
         caller = Caller(queue, tenant % self.mix.keys, count, self.loop.time())
@@ -232,7 +235,8 @@ class Site:
         self._bench.add("other", queue=queue, input={"tenant": 0, "queue": queue})
 
     def _add_backlog(self, queue: Queue) -> None:
-        calls = PERIODS * self.mix.rate.allowed // len(self.mix.queues) + 2 * self.mix.rate.allowed
+        allowed, total_weight = self.mix.rate.allowed, sum(one.weight for one in self.mix.queues)
+        calls = PERIODS * allowed * queue.weight // total_weight + 2 * allowed
         jobs = max(calls, queue.tenants) if queue.shape == "single" else queue.tenants
         if queue.calls_per_job:
             jobs = -(-calls // queue.calls_per_job)
@@ -264,6 +268,7 @@ class Site:
     def _start_worker(self, queue: Queue) -> None:
         options = WorkerOptions(
             queues={queue.name: queue.options},
+            other_queues={other.name: other.options for other in self.mix.queues if other is not queue},
             rates={"api": (self.mix.rate,)},
             serves_dynamic_queues=False,
             busy_poll_s=0.25,

@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+from collections import Counter
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from django_belay.engine.worker.slots import get_capacities, rotate_queues, share_slots
+from django_belay.records.turns import Turns
 
 
 def test_free_slots_are_shared_equally() -> None:
@@ -16,6 +20,23 @@ def test_unused_slots_go_to_other_queues() -> None:
 
 def test_too_few_slots_go_to_the_first_queues() -> None:
     assert share_slots(2, [("b", 5), ("c", 5), ("a", 5)]) == {"b": 1, "c": 1}
+
+
+@pytest.mark.parametrize("free", [1, 2, 5, 14, 20, 70])
+def test_slots_are_shared_by_weight_however_few_are_free_at_once(free: int) -> None:
+    turns, total = Turns({"b": 3, "c": 10}), Counter[str]()
+    for _ in range(140 // free):
+        total.update(share_slots(free, [("a", 100), ("b", 100), ("c", 100)], turns))
+    assert total == pytest.approx({"a": 10, "b": 30, "c": 100}, abs=1)
+
+
+def test_heavy_queue_leaves_the_slots_that_it_cannot_use_and_saves_up_none() -> None:
+    turns = Turns({"heavy": 3})
+    assert share_slots(9, [("light", 20), ("heavy", 2)], turns) == {"light": 7, "heavy": 2}
+    for _ in range(20):
+        share_slots(1, [("light", 20), ("other", 20)], turns)
+    shares = [share_slots(1, [("heavy", 20), ("light", 20)], turns) for _ in range(5)]
+    assert {"light": 1} in shares
 
 
 def test_quiet_queue_gets_one_slot() -> None:

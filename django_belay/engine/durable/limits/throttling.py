@@ -155,8 +155,17 @@ class Throttle:
                 self._read_wake_up()
             elif self._usage.pending_park and not self._must_stay():
                 self._share_park(self._usage.pending_park)
+            is_turn = self._usage.stage is Stage.WOKEN and self._usage.wake_ticket != 0
             self._refusal = self._job_run.write(self._take_unit)
+            if self._refusal is None and self._services.queues.weights and not is_turn:
+                self._count_share()
         return None if self._refusal is None else self._plan_wait(self._refusal)
+
+    def _count_share(self) -> None:
+        """Have the line charge the job's queue for a call that it didn't wake the job for."""
+        queue = step_lines.get_queue_prefix(self._limit.key_hash, self._job.queue)
+        counter = step_lines.get_share_counter(self._limit.name, queue, self._services.clock.now())
+        self._job_run.write(self._services.storage.debit_counters, [(*counter, 1)])
 
     def _read_wake_up(self) -> None:
         """Find out whether this limit's line woke the job, which may instead have been rescheduled or retried."""
@@ -198,7 +207,9 @@ class Throttle:
         return refusal
 
     def _make_ticket(self) -> int:
-        """Return a ticket that is ordered by priority if no job is parked, and otherwise by time.
+        """Return a ticket that is ordered by priority and weight if no job is parked, and otherwise by time.
+
+        A call that heavier queues keep waiting soon parks, and the line then gives each queue its share.
 
         A woken job's first call backdates its ticket. Jobs that have started thus keep their order, and no unit stays
         idle for a woken job that has yet to start. Its parallel calls use the ticket as the line gave it, so they
@@ -210,7 +221,11 @@ class Throttle:
             return make_ticket(self._job.id, since or self._asked_at)
         if usage.wake_ticket:
             return usage.wake_ticket
-        minutes = min(max(self._job.priority, -MAX_PRIORITY), MAX_PRIORITY) if usage.front == [] else 0
+        weights = self._services.queues.weights
+        heavier = {weight for weight in weights.values() if weight > weights.get(self._job.queue, 1)}
+        rank = min(max(self._job.priority, -MAX_PRIORITY), MAX_PRIORITY)
+        rank += 0 if self._is_in_grant() else len(heavier)
+        minutes = rank if usage.front == [] else 0
         return make_ticket(self._job.id, self._asked_at + timedelta(minutes=minutes))
 
     def _move_unit(self, counted_at: datetime) -> None:
@@ -242,7 +257,7 @@ class Throttle:
             max_wait=self._max_wait,
             must_stay=must_stay,
             is_woken=is_woken,
-            is_in_grant=usage.has_grant and usage.served < self._count_grant_units(),
+            is_in_grant=self._is_in_grant(),
             served=usage.served,
             own=WaiterName.parse(self._get_waiter_name(now)),
             # drain() wakes no job early, and lets a call skip a short wait whoever is parked.
@@ -287,6 +302,9 @@ class Throttle:
     def _must_stay(self) -> bool:
         is_in_limited_step = not self._usage.calls.isdisjoint(self._parents)
         return is_in_limited_step or self._job_run.steps.find_uncommitted() is not None
+
+    def _is_in_grant(self) -> bool:
+        return self._usage.has_grant and self._usage.served < self._count_grant_units()
 
     def _count_grant_units(self) -> int:
         """Return the calls in a grant: at most one period's calls if the job cannot wait a period in place."""

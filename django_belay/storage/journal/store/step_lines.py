@@ -80,13 +80,20 @@ class StepLineOperations(Operations):
 
     @atomic("debit_rate")
     def wake_step_waiters(
-        self, txn: Transaction, limit: StepLimit, *, skipped: Sequence[str], lead: timedelta, now: datetime
+        self,
+        txn: Transaction,
+        limit: StepLimit,
+        *,
+        skipped: Sequence[str],
+        weights: Mapping[str, int],
+        lead: timedelta,
+        now: datetime,
     ) -> datetime | None:
         state = _read_state(txn, limit)
         if state is None:
             return None
         search = Search(_Reader(txn, limit), limit, state, lead=lead, now=now)
-        search.run(txn.memory.read_counts, skipped)
+        search.run(txn.memory.read_counts, skipped, weights)
         for wake in search.wakes:
             _wake(txn, limit, wake)
         for name in (*search.stale, *(wake.waiter.name.text for wake in search.wakes)):
