@@ -359,6 +359,15 @@ def test_lower_priority_value_runs_first() -> None:
     assert ran == ["-1", "2", "3"]
 
 
+def test_queues_take_turns_by_weight() -> None:
+    with override_belay(QUEUES={"free": 1, "pro": {"weight": 3}}):
+        for queue in ["free"] * 4 + ["pro"] * 6:
+            note.using(queue=queue).enqueue(queue)
+        drain()
+    assert [sorted(ran[start : start + 4]) for start in (0, 4)] == [["free", "pro", "pro", "pro"]] * 2
+    assert ran[8:] == ["free", "free"]
+
+
 def test_limit() -> None:
     for number in range(3):
         note.enqueue(str(number))
