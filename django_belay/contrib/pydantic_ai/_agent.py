@@ -12,6 +12,7 @@ from pydantic_ai.capabilities import UseThreadExecutor
 from pydantic_ai.output import OutputDataT
 from pydantic_ai.tools import AgentDepsT
 
+from django_belay._api.options import merge_options
 from django_belay.contrib.pydantic_ai._costs import Price
 from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
@@ -21,6 +22,7 @@ from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.durations import Duration
+from django_belay.registry import JobOptions
 from django_belay.steps import current_step, require_job_run, step
 
 
@@ -38,7 +40,9 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         ignore_args: The arguments of a run that may differ when the job resumes. Otherwise, a different
             ``user_prompt`` or ``deps`` raises ``StepMismatch``.
         emit_text: Whether to emit the model's text as job events while it is being generated.
-        max_attempts: The number of attempts of a request that fails with HTTP status 429 or 5xx.
+        max_attempts: The number of attempts of a request that fails with HTTP status 429 or 5xx. Defaults to 10.
+        retry_for: In place of ``max_attempts``, how long such a request is retried after its first failure. This also
+            retries connection errors.
     """
 
     def __init__(
@@ -49,12 +53,17 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         approval_timeout: Duration | None = None,
         ignore_args: Collection[Literal["user_prompt", "deps"]] = (),
         emit_text: bool = False,
-        max_attempts: int = 10,
+        max_attempts: int | None = None,
+        retry_for: Duration | None = None,
     ) -> None:
-        if type(max_attempts) is not int or max_attempts < 1:
-            raise ConfigurationError(f"max_attempts must be a positive integer, got {max_attempts!r}.")
+        given = {"max_attempts": max_attempts, "retry_for": retry_for}
+        retries = merge_options(JobOptions(), given, where="DurableAgent", allowed=given)
+        if retries.max_attempts and retries.retry_for:
+            raise ConfigurationError(
+                "DurableAgent: retry_for replaces max_attempts, so set only one of them."
+            )
         super().__init__(wrapped)
-        self._model_steps = partial(ModelSteps, price=price, max_attempts=max_attempts, emit_text=emit_text)
+        self._model_steps = partial(ModelSteps, price=price, retries=retries, emit_text=emit_text)
         self._approval_timeout = approval_timeout
         # Read the name now, because Pydantic AI infers a missing one from whichever code runs the agent first.
         as_step = step(name=wrapped.name or "agent", ignore_args=ignore_args)

@@ -14,6 +14,7 @@ from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter, ModelResponse, M
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.exceptions import (
     FallbackExceptionGroup,
+    ModelConnectionError,
     ModelHTTPError,
     ModelQuotaExceededError,
     RetryModelRequest,
@@ -28,15 +29,20 @@ from django_belay.contrib.pydantic_ai._text import TextEvents
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.waits.timers import Timer
 from django_belay.engine.durable.waits.waiting import wait_for_async
+from django_belay.engine.endings.periods import Period
 from django_belay.exceptions import Cancel
+from django_belay.registry import JobOptions
 from django_belay.steps import require_job_run, step
 
+MAX_ATTEMPTS = 10
 MAX_RETRY_DELAY_S = 24 * 3600
 MAX_POLL_DELAY_S = 60
 
 # The key, in a suspended response or the attributes of an exception, for the time of the next request.
 # It is recorded with them, so a replay waits only if the first run did.
 _NEXT_AT = "_belay_next_at"
+# The key, in the attributes of an exception, for the time at which its request first failed.
+_FAILING_SINCE = "_belay_failing_since"
 
 
 @dataclass
@@ -45,10 +51,11 @@ class ModelSteps(AbstractCapability[Any]):
 
     sequence: CallSequence
     price: _costs.Price | None
-    max_attempts: int
+    retries: JobOptions
     emit_text: bool
     turn: int = 0
     failures: int = 0
+    failing_since: str | None = None
 
     def get_ordering(self) -> CapabilityOrdering:
         # Some model wrappers bypass those inside them, and fallbacks must get an error before the job waits.
@@ -58,7 +65,7 @@ class ModelSteps(AbstractCapability[Any]):
         return _RecordedModel(model, self)
 
     async def before_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
-        self.turn, self.failures = ctx.run_step, 0
+        self.turn, self.failures, self.failing_since = ctx.run_step, 0, None
         return request_context
 
     async def on_model_request_error(self, ctx: RunContext[Any], *, error: Exception, **_: Any) -> Any:
@@ -82,16 +89,28 @@ class ModelSteps(AbstractCapability[Any]):
         if isinstance(error, ExceptionGroup):  # Every model of a FallbackModel failed.
             delays = map(self.find_retry_delay, error.exceptions)
             return min((delay for delay in delays if delay is not None), default=None)
-        if (
-            not isinstance(error, ModelHTTPError)
-            or not (error.status_code == 429 or error.status_code >= 500)
-            or isinstance(error, ModelQuotaExceededError)
-            or error.provider_retry_hint is False
-            or self.failures + 1 >= self.max_attempts
-        ):
+        retry_for = self.retries.retry_for
+        if not (_is_busy(error) or (retry_for and isinstance(error, ModelConnectionError))):
             return None
+        requested: float | None = getattr(error, "retry_after", None)
         backoff = 2 ** min(self.failures, 8) * random.uniform(1, 1.25)  # noqa: S311 - not used for security
-        return backoff if error.retry_after is None else min(error.retry_after, MAX_RETRY_DELAY_S)
+        delay = backoff if requested is None else min(requested, MAX_RETRY_DELAY_S)
+        if not retry_for:
+            return delay if self.failures + 1 < (self.retries.max_attempts or MAX_ATTEMPTS) else None
+        since = datetime.fromisoformat(self.failing_since) if self.failing_since else None
+        period = Period.measure(retry_for, since, require_job_run().services.clock.now())
+        if period.left <= timedelta(0) or (requested and delay > period.left.total_seconds()):
+            return None
+        return period.fit(timedelta(seconds=delay)).total_seconds()
+
+
+def _is_busy(error: Exception) -> bool:
+    return (
+        isinstance(error, ModelHTTPError)
+        and (error.status_code == 429 or error.status_code >= 500)
+        and not isinstance(error, ModelQuotaExceededError)
+        and error.provider_retry_hint is not False
+    )
 
 
 class _RecordedModel(WrapperModel):
@@ -143,6 +162,8 @@ class _RecordedModel(WrapperModel):
                 response = await send()
             except Exception as error:
                 vars(error)[_NEXT_AT] = _timestamp_after(steps.find_retry_delay(error))
+                if steps.retries.retry_for:
+                    vars(error)[_FAILING_SINCE] = steps.failing_since or _timestamp_after(0)
                 raise
             _costs.set_prices(response, steps.price)
             [data] = ModelMessagesTypeAdapter.dump_python([response], mode="json")
@@ -160,6 +181,7 @@ class _RecordedModel(WrapperModel):
                 break
             except BaseException as error:
                 steps.failures += 1
+                steps.failing_since = getattr(error, _FAILING_SINCE, None)
                 if isinstance(error, FallbackExceptionGroup):  # A recorded one has only placeholders.
                     error.attempts = [
                         item for item in error.attempts if isinstance(item, ModelRequestAttempt)
@@ -169,7 +191,7 @@ class _RecordedModel(WrapperModel):
                 if not (suspended and self._next_at):
                     self._may_resume = not isinstance(error, Cancel)
                     raise
-        steps.failures, self._next_at = 0, data.get(_NEXT_AT)
+        steps.failures, steps.failing_since, self._next_at = 0, None, data.get(_NEXT_AT)
         self._polls += 1
         await _costs.check_usage(response := _load(data), steps.price)
         return response

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Annotated, Any
@@ -31,7 +32,7 @@ from pydantic_ai import (
     UsageLimits,
 )
 from pydantic_ai.capabilities import ModelFallback
-from pydantic_ai.exceptions import ModelQuotaExceededError
+from pydantic_ai.exceptions import ModelConnectionError, ModelQuotaExceededError
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.models.test import TestModel
@@ -692,9 +693,36 @@ def test_job_waits_after_every_fallback_has_failed(ask, belay_clock, kind: str) 
     assert (finish(handle), first.requests + second.requests) == ("hi", 3)
 
 
-def test_invalid_max_attempts() -> None:
-    with pytest.raises(ConfigurationError, match="max_attempts"):
-        Script().agent(max_attempts=0)
+@pytest.mark.parametrize("error", [ModelHTTPError(503, "m"), ModelConnectionError("m", "Refused.")])
+def test_retry_for_outlasts_an_outage(ask, error) -> None:
+    script = Busy(errors=[copy(error) for _ in range(12)])
+    handle = ask(script.agent(retry_for="1h"))
+    assert (finish(handle), script.requests, handle.job.errors) == ("hi", 13, [])
+
+
+@pytest.mark.parametrize(("retry_after", "seconds"), [(None, 100), (40, 80)])
+def test_retry_for_ends_in_time_for_another_agent(belay_clock, retry_after, seconds) -> None:
+    first = Busy(errors=[ModelHTTPError(503, "m", retry_after=retry_after) for _ in range(99)])
+    agent, fallback, started_at = first.agent(retry_for=100), Script().agent(), belay_clock.now()
+
+    def program() -> list[Any]:
+        try:
+            return [agent.run_sync("hi").output]
+        except ModelHTTPError:
+            return [
+                fallback.run_sync("hi").output,
+                round((current_context().now() - started_at).total_seconds()),
+            ]
+
+    assert finish(start(program)) == ["hi", seconds]
+
+
+@pytest.mark.parametrize(
+    "options", [{"max_attempts": 0}, {"retry_for": 0}, {"max_attempts": 3, "retry_for": 60}]
+)
+def test_invalid_retry_options(options) -> None:
+    with pytest.raises(ConfigurationError, match=min(options)):
+        Script().agent(**options)
 
 
 # Suspended responses
