@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
-from contextlib import aclosing, closing, suppress
+from contextlib import aclosing, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from math import inf
 
 from asgiref.sync import sync_to_async
@@ -25,7 +26,9 @@ from django_belay.contract.job import Event, Job, Signal
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
-from django_belay.db.pooling import releasing_connections
+from django_belay.db.pooling import has_transaction, list_open, releasing_connections
+from django_belay.db.readers import borrow_thread, read_shared
+from django_belay.engine.run import active_run
 from django_belay.exceptions import InvalidInput, JobNotFound, ResultTimeout
 from django_belay.handles import JobHandle
 from django_belay.parsing.durations import Duration
@@ -94,7 +97,7 @@ async def astream_events(
     timeout: Duration | None = None,
     poll: Duration = LAST_POLL_S,
 ) -> AsyncIterator[Event]:
-    """Async variant of ``stream_events()``. It does not occupy a thread between polls."""
+    """Async variant of ``stream_events()``. A process's async streams share a few threads and connections."""
     async with aclosing(apages(job, after=after, timeout=timeout, poll=poll)) as stream:
         async for page in stream:
             for event in page.events:
@@ -153,15 +156,27 @@ def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page]:
 
 
 async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Page]:
-    read = sync_to_async(reader.read)
-    while True:
-        page = await read()
-        yield page
-        if page.is_last:
-            return
-        if len(page.events) < PAGE:
-            await asyncio.sleep(interval.next_delay(page, reader.job_id))
-            await arun_due_jobs()
+    is_joined, schema = await sync_to_async(_inspect_caller)(reader)
+    # Only the caller's own thread sees its transaction, and a job's connections have their own limit.
+    with nullcontext() if is_joined or active_run() else borrow_thread() as thread:
+        read = sync_to_async(reader.read)
+        if thread:
+            read = sync_to_async(
+                partial(read_shared, reader.read, schema), thread_sensitive=False, executor=thread
+            )
+        while True:
+            page = await read()
+            yield page
+            if page.is_last:
+                return
+            if len(page.events) < PAGE:
+                await asyncio.sleep(interval.next_delay(page, reader.job_id))
+                await arun_due_jobs()
+
+
+def _inspect_caller(reader: _Reader) -> tuple[bool, str | None]:
+    """Return whether this thread has a transaction, and the tenant to which a stream is limited. This doesn't connect."""
+    return any(map(has_transaction, list_open())), None if reader.is_unlimited else reach.get_tenant()
 
 
 class _Reader:
@@ -172,7 +187,7 @@ class _Reader:
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
-        self._is_unlimited = reach.is_unlimited.get()  # A view's stream is read after the view has returned.
+        self.is_unlimited = reach.is_unlimited.get()  # A view's stream is read after the view has returned.
         self._job: Job | None = None
         # The first job's number in its series, and what is added to the sequence numbers of the current job.
         self._first_number = self._offset = 0
@@ -186,7 +201,7 @@ class _Reader:
         """Return the next page. The first call can take the job's current row, to avoid reading it again."""
         storage, keys = storage_for_client().storage, remember_keys(conf.get().encryption_keys)
         if self._job is None:
-            get_row = storage.get_job if self._is_unlimited else control.get_row
+            get_row = storage.get_job if self.is_unlimited else control.get_row
             self._job = row = row or get_row(self.job_id)
             self._first_number, _ = read_link(self._job)
             self._inherited = read_inherited_value(self._job)

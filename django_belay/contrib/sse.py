@@ -41,7 +41,7 @@ from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
 from django_belay.contract.state import is_terminal
 from django_belay.db import without_waiting_for_owner
-from django_belay.db.pooling import release_connections
+from django_belay.db.pooling import list_open, release_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, Unavailable
 from django_belay.handles import JobHandle
 from django_belay.parsing.durations import Duration, to_seconds
@@ -259,7 +259,8 @@ async def _live_frames(
 ) -> AsyncIterator[bytes]:
     started_at = sent_at = time.monotonic()
     try:
-        await sync_to_async(release_connections)()  # The view and the middleware have finished with them.
+        # The view and the middleware have finished with the request's connections.
+        await sync_to_async(lambda: release_connections(list_open()))()
         yield RETRY
         async with aclosing(event_pages):
             while True:

@@ -1,18 +1,27 @@
-"""Return connections to Django's pool (``OPTIONS["pool"]``) during long waits."""
+"""Give up connections during long waits, above all those of Django's pool (``OPTIONS["pool"]``)."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 
-def release_connections(*, keep: Container[BaseDatabaseWrapper] = ()) -> None:
-    """Return this thread's pooled connections, except those in a transaction."""
-    for connection in _checked_out():
-        if connection not in keep and not connection.in_atomic_block and connection.get_autocommit():
+def list_open() -> list[BaseDatabaseWrapper]:
+    """Return this thread's open connections."""
+    return [one for one in connections.all(initialized_only=True) if one.connection is not None]
+
+
+def has_transaction(connection: BaseDatabaseWrapper) -> bool:
+    return connection.in_atomic_block or not connection.get_autocommit()
+
+
+def release_connections(opened: Iterable[BaseDatabaseWrapper]) -> None:
+    """Close connections or return them to their pool, except those in a transaction."""
+    for connection in opened:
+        if not has_transaction(connection):
             connection.close()
 
 
@@ -27,12 +36,8 @@ def releasing_connections() -> Iterator[None]:
     try:
         yield
     finally:
-        release_connections(keep=held)
+        release_connections(one for one in _checked_out() if one not in held)
 
 
 def _checked_out() -> list[BaseDatabaseWrapper]:
-    return [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool")
-    ]
+    return [one for one in list_open() if one.settings_dict["OPTIONS"].get("pool")]

@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from contextlib import aclosing, suppress
 from typing import Any
 from unittest.mock import Mock
 from weakref import WeakSet
 
 import pytest
 from asgiref.sync import async_to_sync
+from asgiref.testing import ApplicationCommunicator
 from django.contrib.auth.models import AnonymousUser, Permission, User
 from django.core.exceptions import PermissionDenied
+from django.core.handlers.asgi import ASGIHandler
 from django.core.signals import request_finished
 from django.db import connection
+from django.db.backends.signals import connection_created
 from django.http import Http404, HttpResponse
 from django.middleware.gzip import GZipMiddleware
 from django.test import AsyncClient, AsyncRequestFactory, Client, RequestFactory, override_settings
 from django.urls import path
 from django.utils import timezone
+from psycopg import OperationalError
 
 from django_belay import job as define_job
 from django_belay import streams
 from django_belay.contract.outcome import Succeeded
 from django_belay.contrib import sse
 from django_belay.contrib.sse import event_stream, job_status
+from django_belay.db import readers
+from django_belay.db.readers import MAX_THREADS
 from django_belay.exceptions import Unavailable
 from django_belay.handles import JobHandle
 from django_belay.models import Job
@@ -32,6 +40,7 @@ from tests.app import jobs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.contrib.sse_helpers import parse, stream
 from tests.integration.manual_worker import run, storage
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
@@ -39,6 +48,7 @@ committed = pytest.mark.django_db(transaction=True)
 urlpatterns = [
     path("jobs/<int:job_id>/events/", event_stream),
     path("short/<int:job_id>/", event_stream, {"max_duration": 0, "permission": lambda *_: True}),
+    path("live/<int:job_id>/", event_stream, {"heartbeat": 0, "poll": 0.02, "permission": lambda *_: True}),
     path("open/<int:job_id>/", event_stream, {"permission": lambda *_: True}),
     path("status/<int:job_id>/", job_status, {"permission": lambda *_: True}),
     path("private/<int:job_id>/", job_status),
@@ -315,6 +325,81 @@ def test_asgi_response_is_async() -> None:
         assert [frame.get("data") for frame in parse(sent)] == [None, '"y"', '{"state":"succeeded"}', None]
         short: Any = await client.get(f"/short/{unfinished.id}/")
         assert [chunk async for chunk in short.streaming_content] == [b"retry: 2000\n\n"]
+
+    async_to_sync(follow)()
+
+
+def wait_for_connections(count: int) -> None:
+    try:
+        eventually(lambda: count_connections() <= count)
+    finally:
+        connection.close()
+
+
+def count_connections() -> int:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        )
+        return cursor.fetchone()[0]
+
+
+@pytest.mark.postgres
+@committed
+@override_settings(ROOT_URLCONF=__name__)
+def test_asgi_streams_share_a_few_connections_and_open_none_per_read() -> None:
+    handle, opened, before = jobs.echo.enqueue(1), [], count_connections()
+    connection.close()
+    scope = {
+        "type": "http",
+        "method": "GET",
+        "path": f"/live/{handle.id}/",
+        "headers": [(b"host", b"testserver")],
+    }
+
+    def note_connection(**_: Any) -> None:
+        opened.append(None)
+
+    async def read(browser: ApplicationCommunicator) -> None:
+        for _ in range(3):
+            assert (await browser.receive_output(30))["more_body"]
+
+    async def follow() -> None:
+        browsers = [ApplicationCommunicator(ASGIHandler(), scope) for _ in range(3 * MAX_THREADS)]
+        for browser in browsers:
+            await browser.send_input({"type": "http.request"})
+            assert (await browser.receive_output(30))["status"] == 200
+            await read(browser)
+        await asyncio.to_thread(wait_for_connections, before + MAX_THREADS)
+        assert len(opened) == len(browsers) + MAX_THREADS + 1  # Each view has one, and so has the count.
+        for browser in browsers:
+            await browser.send_input({"type": "http.disconnect"})
+            await browser.wait(30)
+
+    connection_created.connect(note_connection)
+    asyncio.run(follow())
+    wait_for_connections(before)
+
+
+@pytest.mark.postgres
+@committed
+def test_shared_connection_is_replaced_after_it_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readers, "MAX_THREADS", 1)
+    handle = jobs.echo.enqueue(1)
+
+    def break_connection() -> None:
+        with suppress(OperationalError):
+            connection.connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    async def follow() -> None:
+        async with aclosing(streams.apages(handle)) as first, aclosing(streams.apages(handle)) as second:
+            await anext(first), await anext(second)
+            with readers.borrow_thread() as thread:
+                thread.submit(break_connection).result()
+            with pytest.raises(Unavailable):
+                await anext(first)
+            assert (await anext(second)).state == "ready"
 
     async_to_sync(follow)()
 
