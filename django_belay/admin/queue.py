@@ -25,6 +25,8 @@ from django_belay.db import storage_for_client
 from django_belay.explanation.times import format_relative
 from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
+from django_belay.problems.metrics import read_queue
+from django_belay.problems.obstacles import describe_obstacles
 from django_belay.queries.keys import COUNTS, find_busiest_keys
 from django_belay.queues import QueueInfo
 
@@ -312,6 +314,7 @@ def edit(
         status=_status_badge(obj),
         limits=list(_describe_limits(obj.effective)),
         busiest=_describe_keys(obj) if has_perm(request, "view_job_payload") else None,
+        obstacles=_describe_obstacles(request, obj),
         problems=obj.problems,
         spelling_warning=get_spelling_warning(obj.name),
         has_elixir_jobs=bool(find_elixir_queues()),
@@ -343,6 +346,11 @@ def _summary(info: QueueInfo) -> dict[str, str]:
         ),
         gettext("Source"): gettext("runtime") if queues.has_overrides(info) else gettext("settings"),
     }
+
+
+def _describe_obstacles(request: HttpRequest, info: QueueInfo) -> str:
+    now, with_keys = conf.clock().now(), has_perm(request, "view_job_payload")
+    return describe_obstacles(read_queue(info, now), now, with_keys=with_keys)
 
 
 def _describe_keys(info: QueueInfo) -> dict[str, Any] | None:

@@ -214,9 +214,7 @@ def build_alert(new: Sequence[Problem], resolved: Sequence[Problem], site_url: s
     """Write the message for problems that began and ended."""
     labels = {"error": _("Error"), "warning": _("Warning")}
     lines = [(f"{labels[problem.level]}: {problem.text}", problem.links[:1]) for problem in new]
-    # The sentences after the first give advice, which no longer applies.
-    ended = (re.split(r"(?<=\.) ", problem.text)[0] for problem in resolved)
-    lines += [(_("Resolved: %(problem)s") % {"problem": text}, ()) for text in ended]
+    lines += [(_("Resolved: %(problem)s") % {"problem": _drop_advice(problem)}, ()) for problem in resolved]
     if len(lines) == 1:
         subject = lines[0][0]
     elif new:
@@ -230,6 +228,14 @@ def build_alert(new: Sequence[Problem], resolved: Sequence[Problem], site_url: s
     parts += [f"{_('Overview')}: {url}" for url in _get_urls([Link("", "overview")], site_url)]
     subject = subject if len(subject) <= MAX_SUBJECT else f"{subject[:MAX_SUBJECT]}…"
     return Alert(subject=subject, text="\n\n".join(parts), new=new, resolved=resolved)
+
+
+def _drop_advice(problem: Problem) -> str:
+    """Return a problem's first sentence. A full stop in its subject's name, or in an abbreviation, doesn't end that."""
+    text, name = problem.text, problem.key.partition(":")[2]
+    start = text.find(name) + len(name) if ". " in name else 0
+    ends = (stop.start() for stop in re.finditer(r"(?<=\.) (?=(.))", text) if stop[1].isupper())
+    return text[: next((end for end in ends if end >= start), None)]
 
 
 def _get_urls(links: Sequence[Link], site_url: str | None) -> Iterator[str]:

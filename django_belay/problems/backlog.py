@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from datetime import datetime
 
 from django.db.models import Count
 
 from django_belay import conf
-from django_belay.contract.admission import MAX_COUNT
+from django_belay.contract.admission import MAX_COUNT, Limits
+from django_belay.contract.queue_opts import MAX_LIMIT
 from django_belay.db import storage_for_client
 from django_belay.failures import stored_jobs
 from django_belay.queues import QueueInfo
 from django_belay.records.step_limits import get_signatures
 from django_belay.storage.base import QueueStats
-from django_belay.storage.base.backlog import Backlog
+from django_belay.storage.base.backlog import Backlog, add_up
 
 
 def count_leased(now: datetime) -> Counter[str]:
@@ -30,22 +32,48 @@ def find_backlog(
     leased: int = 0,
     rate_spent: int = 0,
     local_limit: int = MAX_COUNT,
+    key: str | None = None,
     now: datetime,
 ) -> Backlog:
-    """Return the jobs of a queue that another worker could start now, if it had ``local_limit`` as its limit."""
-    limits, count = info.effective.limits, 0 if info.is_paused else stats.ready
-    count = min(count, limits.get_queue_room(running=leased, spent=rate_spent).jobs)
-    if count <= 0:
-        return Backlog()
-    if limits.get_key_room(running=0, spent=0, local_limit=local_limit).jobs >= MAX_COUNT:
-        return Backlog(count=count, since=stats.oldest_ready_at)
+    """Return the jobs of a queue that another worker could start now, if it had ``local_limit`` as its limit.
 
+    Args:
+        key: The partition key of the due jobs in ``stats``, if they all have one. ``rate_spent`` is then its own.
+    """
+    limits, due = info.effective.limits, Backlog(count=stats.ready, since=stats.oldest_ready_at)
+    if info.is_paused or not due.count:
+        return Backlog()
+    room, empty = (
+        limits.get_queue_room(running=leased, spent=rate_spent),
+        limits.get_queue_room(running=0, spent=0),
+    )
+    idle_key = limits.get_key_room(running=0, spent=0, local_limit=local_limit)
+    if room.jobs > 0 and idle_key.jobs < MAX_COUNT:
+        if key is None:
+            due = _find_key_backlog(stats.queue, limits, local_limit, now)
+        else:
+            running = _count_running(stats.queue, limits, key, now)
+            own = limits.get_key_room(running=running, spent=rate_spent, local_limit=local_limit)
+            due = add_up([(key, due, own)], idle_key)
+    whole = add_up([(None, replace(due, count=min(due.count, stats.ready)), room)], empty)
+    return replace(whole, held=whole.held + due.held)
+
+
+def _find_key_backlog(queue: str, limits: Limits, local_limit: int, now: datetime) -> Backlog:
     storage, rates = storage_for_client().storage, conf.get().rates
-    parts = [storage.find_key_backlog(stats.queue, limits, local_limit=local_limit, now=now)]
+    parts = [storage.find_key_backlog(queue, limits, local_limit=local_limit, now=now)]
     # The jobs that a worker has yet to wake for a step's rate limit count as due, but their keys are unknown.
     lines = storage.count_unwoken_jobs(get_signatures(rates), now=now) if rates else []
-    parts += [Backlog(count=size, since=since) for queue, _, size, since in lines if queue == stats.queue]
+    parts += [Backlog(count=size, since=since) for name, _, size, since in lines if name == queue]
     return Backlog(
-        count=min(count, sum(part.count for part in parts)),
+        count=sum(part.count for part in parts),
         since=min((part.since for part in parts if part.since), default=None),
+        held=parts[0].held,
     )
+
+
+def _count_running(queue: str, limits: Limits, key: str, now: datetime) -> int:
+    assert limits.partition is not None
+    jobs = stored_jobs().running().filter(queue=queue, lease_until__gt=now).order_by()
+    documents = jobs.values_list(limits.partition.column, flat=True)[:MAX_LIMIT]
+    return sum(limits.partition.get_key(document) == key for document in documents)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -88,6 +88,9 @@ class QueueMetrics:
         retrying: The number of scheduled jobs that wait for a retry.
         has_more_retrying: Whether only some of those were counted.
         slots: The slots that it occupies or could take in active workers, or ``None`` if none serves it.
+        shares_slots: Whether it would have more, but for the workers' ``CONCURRENCY``.
+        paused_on: The nodes of its active workers, if it is paused on all of them.
+        local_limit: The most jobs that another worker process could run, which is also a key's default limit.
         rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
         backlog: The due jobs that another worker could start now.
     """
@@ -98,6 +101,9 @@ class QueueMetrics:
     retrying: int = 0
     has_more_retrying: bool = False
     slots: int | None = None
+    shares_slots: bool = False
+    paused_on: tuple[str, ...] = ()
+    local_limit: int = MAX_COUNT
     rate_spent: int = 0
     backlog: Backlog = field(default_factory=Backlog)
 
@@ -179,7 +185,7 @@ def read_metrics() -> Metrics:
     """
     now = conf.clock().now()
     storage = storage_for_client().storage
-    workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
+    workers = read_workers(storage, now)
     listed, elixir_queues = schedules.list(), find_elixir_queues()
     counts = add_unwoken_jobs(_count_jobs(storage, now), storage, now)
     return Metrics(
@@ -203,6 +209,10 @@ def read_metrics() -> Metrics:
         step_rates=read_usage(now),
         clock_skews=_find_clock_skews(storage, workers),
     )
+
+
+def read_workers(storage: Storage, now: datetime) -> list[Worker]:
+    return [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
 
 
 def _find_clock_skews(storage: Storage, workers: Sequence[Worker]) -> dict[str, int]:
@@ -246,44 +256,70 @@ def read_queues(workers: Sequence[Worker], counts: Sequence[QueueStats], now: da
     infos = {item.name: item for item in queues.list()}
     rates = {name: rate for name, info in infos.items() if (rate := info.effective.limits.rate) is not None}
     spent, retrying = read_units_spent(rates, now), count_retrying()
-    slots: dict[str, int] = {}
-    for worker in workers:
-        if worker.status == "working":
-            for name, limit in worker.limits.items():
-                room = worker.running.get(name, 0) + worker.unused
-                slots[name] = slots.get(name, 0) + min(limit, room)
     has_limit = any(info.effective.limits.queue_limit is not None for info in infos.values())
-    leased, backlogs = count_leased(now) if has_limit else Counter[str](), {}
-    for name, item in stats.items():
-        info = infos.get(name) or QueueInfo(name=name)
-        local_limit, units = _get_local_limit(info, workers), spent.get(name, 0)
-        backlogs[name] = find_backlog(
-            item, info, leased=leased[name], rate_spent=units, local_limit=local_limit, now=now
+    leased = count_leased(now) if has_limit else Counter[str]()
+    served = {name for worker in workers if worker.status == "working" for name in worker.limits}
+    is_partial, found = retrying.total() >= MAX_RETRYING, []
+    for name in sorted({*stats, *infos, *served}):
+        info, item = infos.get(name) or QueueInfo(name=name), stats.get(name) or QueueStats(queue=name)
+        queue = _measure(info, item, workers, leased=leased[name], spent=spent.get(name, 0), now=now)
+        found.append(
+            replace(queue, retrying=retrying[name], has_more_retrying=is_partial and item.scheduled > 0)
         )
-    is_partial = retrying.total() >= MAX_RETRYING
-    return [
-        QueueMetrics(
-            name=name,
-            stats=stats.get(name) or QueueStats(queue=name),
-            info=infos.get(name) or QueueInfo(name=name),
-            retrying=retrying[name],
-            has_more_retrying=is_partial and name in stats and stats[name].scheduled > 0,
-            slots=slots.get(name),
-            rate_spent=spent.get(name, 0),
-            backlog=backlogs.get(name) or Backlog(),
-        )
-        for name in sorted({*stats, *infos, *slots})
-    ]
+    return found
 
 
-def _get_local_limit(info: QueueInfo, workers: Sequence[Worker]) -> int:
-    """Return the most jobs of a queue that another worker process could run, which is also a key's default limit."""
+def read_queue(info: QueueInfo, now: datetime, *, job_id: int | None = None) -> QueueMetrics:
+    """Return one queue's slots and backlog. With ``job_id``, that job counts as its only due job."""
+    storage, limits, name, key = storage_for_client().storage, info.effective.limits, info.name, None
+    leased = count_leased(now)[name]
+    if job_id is None:
+        counts = add_unwoken_jobs(_count_jobs(storage, now), storage, now)
+        stats = next((item for item in counts if item.queue == name), QueueStats(queue=name))
+    else:
+        stats = QueueStats(queue=name, ready=1, running=leased)
+        if limits.partition is not None:
+            key = limits.partition.get_key(getattr(storage.get_job(job_id), limits.partition.column))
+    spent = read_units_spent({name: limits.rate}, now, key=key or "")[name] if limits.rate else 0
+    return _measure(info, stats, read_workers(storage, now), leased=leased, spent=spent, key=key, now=now)
+
+
+def _measure(
+    info: QueueInfo,
+    stats: QueueStats,
+    workers: Sequence[Worker],
+    *,
+    leased: int,
+    spent: int,
+    key: str | None = None,
+    now: datetime,
+) -> QueueMetrics:
+    name = info.name
+    serving = [worker for worker in workers if worker.status == "working" and name in worker.limits]
+    claiming = [worker for worker in serving if worker.node.node not in info.paused_nodes]
+    slots = sum(min(one.limits[name], one.running.get(name, 0) + one.unused) for one in claiming)
+    local_limit = _get_local_limit(info, serving)
+    return QueueMetrics(
+        name=name,
+        stats=stats,
+        info=info,
+        slots=slots if serving else None,
+        shares_slots=slots < sum(worker.limits[name] for worker in claiming),
+        paused_on=() if claiming else tuple(sorted({worker.node.node for worker in serving})),
+        local_limit=local_limit,
+        rate_spent=spent,
+        backlog=find_backlog(
+            stats, info, leased=leased, rate_spent=spent, local_limit=local_limit, key=key, now=now
+        ),
+    )
+
+
+def _get_local_limit(info: QueueInfo, serving: Sequence[Worker]) -> int:
     if info.effective.limits.partition is None:
         return MAX_COUNT
-    active = [worker.limits.get(info.name, 0) for worker in workers if worker.status == "working"]
     chunks = (one.options.chunk for one in registry if one.options.queue == info.name)
-    slots = max([1, *active, *(info.effective.limit or ())])
-    return slots * max((one.size for one in chunks if one), default=1)
+    slots = max([1, *(worker.limits[info.name] for worker in serving), *(info.effective.limit or ())])
+    return slots * max((one.size for one in chunks if one), default=1)  # A whole chunk takes one slot.
 
 
 def count_free_slots(workers: Sequence[Worker], queues: Sequence[QueueMetrics]) -> Counter[str]:
@@ -300,13 +336,10 @@ def count_free_slots(workers: Sequence[Worker], queues: Sequence[QueueMetrics]) 
             if worker.status == "working" and not (info.is_paused or worker.node.node in info.paused_nodes):
                 key, room = worker.node.incarnation, worker.limits.get(name, 0) - worker.running.get(name, 0)
                 rooms[key] = max(min(room, worker.unused - free[key]), 0)
-        count = sum(rooms.values())
-        if limits.queue_limit is not None:
-            count = min(count, limits.queue_limit - queue.stats.running)
-        if (rate := limits.rate) is not None and not limits.has_key_rates:
-            bucket, cost = rate.bucket(name), max(rate.estimate, 1)
-            count = min(count, (rate.allowed - max(queue.rate_spent, 0) - units[bucket]) // cost)
-            units[bucket] += max(count, 0) * cost
+        bucket = limits.rate.bucket(name) if limits.rate and not limits.has_key_rates else ""
+        spent = max(queue.rate_spent, 0) + units[bucket]
+        count = min(sum(rooms.values()), limits.get_queue_room(running=queue.stats.running, spent=spent).jobs)
+        units[bucket] += count * max(limits.rate.estimate, 1) if limits.rate else 0
         free.update(share_slots(count, list(rooms.items())))
     return free
 

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from django.db import DatabaseError, InterfaceError
 from django.template.defaultfilters import filesizeformat
-from django.utils import formats
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -23,6 +22,7 @@ from django_belay.problems.base import format_name as _name
 from django_belay.problems.failing import describe_owed_work
 from django_belay.problems.frozen_jobs import describe_group
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
+from django_belay.problems.obstacles import LONG_WAIT, describe_obstacles
 from django_belay.problems.overdue import describe_overdue_frozen
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
@@ -32,8 +32,6 @@ from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
 from django_belay.utils.shell import format_argument
 
-#: A due job that has waited this long is a problem. So is a pause of a step's rate limit with this long to go.
-LONG_WAIT: Final = timedelta(minutes=5)
 #: A step's rate limit that needs this long for its parked jobs, and more than one period, is a problem.
 LONG_BACKLOG: Final = timedelta(hours=1)
 #: How long to report a missed run that the workers will not make up for.
@@ -388,7 +386,7 @@ def _shared_with_elixir(queue: QueueMetrics, metrics: Metrics) -> Iterator[Probl
 def _waiting(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
     level: Level = "warning"
     waited = metrics.now - (queue.stats.oldest_ready_at or metrics.now)
-    if queue.info.is_paused:
+    if queue.info.is_paused or queue.paused_on:
         key = "paused"
         text = ngettext(
             "Queue %(queue)s is paused and has %(count)s job due.",
@@ -396,7 +394,7 @@ def _waiting(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
             queue.stats.ready,
         )
     elif queue.slots is not None and waited >= LONG_WAIT:
-        key, text = "backlog", _explain_backlog(queue)
+        key, text = "backlog", _("Jobs in queue %(queue)s have waited up to %(duration)s.")
     elif queue.slots is None and queue.backlog.count and _is_unserved(queue, metrics):
         key, level = "unserved", "error"
         text = ngettext(
@@ -413,6 +411,8 @@ def _waiting(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
         "count": queue.count("ready"),
         "duration": format_duration(waited),
     }
+    if key != "unserved" and not queue.info.is_paused:
+        message = f"{message} {describe_obstacles(queue, metrics.now)}".rstrip()
     links = (_due_jobs_link(queue=queue.name), _queue_link(queue))
     yield Problem(f"{key}:{queue.name}", level, message, links, queue.name)
 
@@ -430,33 +430,6 @@ def _due_jobs_link(**filters: str) -> Link:
 
 def _queue_link(queue: QueueMetrics) -> Link:
     return Link(_("View queue"), "queue_change", (queue.name,), permission="view_queue")
-
-
-def _explain_backlog(queue: QueueMetrics) -> str:
-    limits, running = queue.info.effective.limits, queue.stats.running
-    if not limits.get_queue_room(running=running, spent=0).concurrency:
-        return _(
-            "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
-            "has been reached."
-        )
-    if limits.rate is not None and not limits.rate.get_room(queue.rate_spent):
-        return _(
-            "Jobs in queue %(queue)s have waited up to %(duration)s because the rate limit has been reached."
-        )
-    if queue.slots is not None and running >= queue.slots:
-        return _(
-            "Jobs in queue %(queue)s have waited up to %(duration)s because all worker slots are busy. Add "
-            "a worker or increase the concurrency."
-        )
-    if limits.partition is not None and (limits.global_limit is not None or not limits.fair):
-        return _(
-            "Jobs in queue %(queue)s have waited up to %(duration)s behind other jobs with the same "
-            "partition key."
-        )
-    return _(
-        "Jobs in queue %(queue)s have waited up to %(duration)s although workers have free slots. Check the "
-        "worker logs."
-    )
 
 
 def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
@@ -501,7 +474,7 @@ def _schedules(metrics: Metrics) -> Iterator[Problem]:
             message = text % {
                 "name": _name(schedule.name),
                 "kind": _name(schedule.kind),
-                "at": formats.date_format(at.astimezone(UTC), "DATETIME_FORMAT") if at else "",
+                "at": f"{at.astimezone(UTC):%Y-%m-%d %H:%M}" if at else "",
             }
             link = Link(_("View schedule"), "cron_change", (schedule.name,), permission="view_cron")
             yield Problem(f"schedule:{schedule.name}", level, message, (link,))

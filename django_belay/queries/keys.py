@@ -81,6 +81,15 @@ def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now
     return BusiestKeys(keys=keys, stopped_at=stopped_at)
 
 
+def mask_key(jobs: QuerySet[Any], queue: str, partition: Partition, key: str) -> str:
+    """Return a key of a queue's waiting jobs in the form in which it may be shown."""
+    is_secret = is_secret_name(partition.key)
+    hiding = (one for one in registry if _is_secret(partition, {one.kind}))
+    if not is_secret and (kinds := [kind for one in hiding for kind in (one.kind, *one.aliases)]):
+        is_secret = jobs.filter(queue=queue, state__in=("ready", "awaiting"), kind__in=kinds).exists()
+    return _mask(key, is_secret)
+
+
 def _classify(state: str, is_due: bool | None) -> str:
     """Return the count that a job belongs to. ``is_due`` is ``None`` if it has no due time."""
     if state == "ready" and is_due is False:

@@ -235,9 +235,12 @@ def test_free_slots_count_a_shared_rate_limit_once(viewer: Client) -> None:
 def test_queue_has_no_slots_that_other_queues_occupy(viewer: Client) -> None:
     send_heartbeat(facts={"queues": {"a": 10, "b": 10}, "free": 0, "running_by_queue": {"b": 4}})
     storage().insert_jobs([NewJob(kind="k", queue="a")], now=datetime.now(UTC) - timedelta(hours=1))
-    assert any("all worker slots are busy" in alert for alert in get_alerts(viewer))
+    assert any(
+        "slots are busy, because the workers have reached CONCURRENCY" in alert
+        for alert in get_alerts(viewer)
+    )
     storage().insert_jobs([NewJob(kind="k", queue="b")], now=datetime.now(UTC))
-    assert get_table(viewer, "queues")["b"]["Limits"] == "Slots in use: 0 of 4"
+    assert get_table(viewer, "queues")["b"]["Limits"].startswith("Slots in use: 0 of 4")
 
 
 def test_refresh_returns_only_a_fragment(viewer: Client) -> None:
@@ -345,4 +348,4 @@ def test_usage_of_a_strict_rate_limit(viewer: Client, per_key: bool, usage: str)
     send_heartbeat()
     assert usage in read(viewer)
     [alert] = get_alerts(viewer)
-    assert "rate limit has been reached" in alert
+    assert "The rate limit of 2 per 3,600 s" in alert

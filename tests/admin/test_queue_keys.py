@@ -99,7 +99,7 @@ def test_waiting_job_is_explained(admin_client):
     assert "take turns, so newer jobs may start first" in page_text(admin_client.get(url))
     claim("imports", take=2)
     wait_for_index(5)
-    assert "has reached its concurrency limit" in page_text(admin_client.get(url))
+    assert "The total limit of 2 holds jobs back." in page_text(admin_client.get(url))
 
 
 def test_turns_continue_from_one_drain_to_the_next():

@@ -198,12 +198,12 @@ def test_unread_messages_are_bounded(admin_client, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "expected", "is_per_key"),
     [
-        ({"global_limit": 1}, "its concurrency limit", False),
-        ({"global_limit": 1, "partition": ("input", "value")}, "its concurrency limit", True),
-        ({"limit": 1, "partition": ("input", "value")}, "its concurrency limit", True),
-        ({"rate": {"allowed": 1, "period": 60}}, "its rate limit", False),
-        ({"rate": {"allowed": 1, "period": 60, "strict": True}}, "its rate limit", False),
-        ({"rate": {"allowed": 1, "period": 60, "per_key": True}, "partition": ("input", "value")}, "its rate limit", True),
+        ({"global_limit": 1}, "concurrency limit of 1", False),
+        ({"global_limit": 1, "partition": ("input", "value")}, "concurrency limit of 1", True),
+        ({"limit": 1, "partition": ("input", "value")}, "concurrency limit of 1", True),
+        ({"rate": {"allowed": 1, "period": 60}}, "rate limit of 1 per 60 s", False),
+        ({"rate": {"allowed": 1, "period": 60, "strict": True}}, "rate limit of 1 per 60 s", False),
+        ({"rate": {"allowed": 1, "period": 60, "per_key": True}, "partition": ("input", "value")}, "rate limit of 1 per 60 s", True),
     ],
 )  # fmt: skip
 def test_status_names_the_limit_that_holds_a_job_back(viewer, belay_clock, options, expected, is_per_key):
@@ -216,7 +216,7 @@ def test_status_names_the_limit_that_holds_a_job_back(viewer, belay_clock, optio
         storage(), round_, demand=Demand(queue="default", take=1), limits=limits, local_limit=1, now=now
     )
     same, other = (read(viewer, jobs.echo.enqueue(value).id) for value in (1, 2))
-    assert f"Queue default has reached {expected}" in same
+    assert expected in same
     assert "Waiting for a worker" not in same
     assert ("Waiting for a worker" in other) == is_per_key
 
@@ -254,4 +254,4 @@ def test_a_chunk_takes_one_slot_of_a_partition(viewer, belay_clock):
     ids = [client.enqueue_job("timeline.chunked", {}, meta={"tenant": "a"}).id for _ in range(3)]
     for is_full in False, True:
         claim("timeline-chunks", take=1, now=belay_clock.now())
-        assert ("its concurrency limit" in read(viewer, ids[-1])) == is_full
+        assert ("concurrency limit of 2" in read(viewer, ids[-1])) == is_full

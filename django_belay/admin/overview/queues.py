@@ -19,6 +19,7 @@ from django_belay.admin.urls import jobs_url, link, page_url
 from django_belay.models import JobState
 from django_belay.problems.base import Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics
+from django_belay.problems.obstacles import describe_obstacles
 from django_belay.queries.recent import QueueOutcomes, RecentOutcomes
 from django_belay.queues import QueueInfo
 from django_belay.storage.base import QueueStats
@@ -38,7 +39,9 @@ class QueueTable:
         problems: Sequence[Problem],
         *,
         can_view_queues: bool,
+        with_keys: bool,
     ) -> None:
+        self.with_keys = with_keys
         self.now, self.outcomes, self.can_view_queues = metrics.now, outcomes.queues, can_view_queues
         self.levels = {problem.queue: problem.level for problem in reversed(problems)}
         self.queues = list(metrics.queues)
@@ -85,6 +88,8 @@ class QueueTable:
         cells[_("Limits")] = _render_limits(
             queue, page_url("queue_change", queue.name) if self.can_view_queues else ""
         )
+        if text := describe_obstacles(queue, self.now, with_keys=self.with_keys):
+            cells[_("Limits")] = format_html('{}<div class="quiet">{}</div>', cells[_("Limits")], text)
         badges = format_html_join("", " {}", zip(_badges(queue, self.levels.get(queue.name))))
         return format_html("{}{}", link(queue.name, url), badges), cells
 

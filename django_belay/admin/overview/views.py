@@ -87,7 +87,13 @@ def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]
     if metrics is None:
         return {"heading": _heading(problems), "alerts": alerts, "metrics": None}
     outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
-    table = QueueTable(metrics, outcomes, problems, can_view_queues=has_perm(request, "view_queue"))
+    table = QueueTable(
+        metrics,
+        outcomes,
+        problems,
+        can_view_queues=has_perm(request, "view_queue"),
+        with_keys=has_perm(request, "view_job_payload"),
+    )
     return {
         "heading": _heading(problems),
         "alerts": alerts[:VISIBLE_PROBLEMS],

@@ -12,6 +12,7 @@ from django_belay.failures import stats_with_retrying, stored_jobs
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.problems.metrics import Metrics
+from django_belay.problems.obstacles import describe_obstacles
 from django_belay.problems.rules import examine
 from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
 from django_belay.problems.step_rates import RateUsage
@@ -37,7 +38,7 @@ class Command(output.PrintingCommand):
         "Shows current problems, job counts by queue and state, recently seen worker processes, and storage "
         "statistics. A worker process is reported as stuck if it is alive but has stopped polling for jobs. "
         "The startable jobs are the ready ones that another worker could start now. "
-        "The command also shows the busiest keys of partitioned queues, and the use of each limit in RATES. "
+        "The command also says what holds the others back, and shows the busiest keys of partitioned queues, and the use of each limit in RATES. "
         "In JSON, the scheduled count includes the retrying jobs, and the frozen count is named paused."
     )
 
@@ -56,7 +57,9 @@ class Command(output.PrintingCommand):
         queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
         busiest = _find_keys(metrics, {queue["queue"] for queue in queues})
         startable = {queue.name: queue.backlog.count for queue in metrics.queues}
+        obstacles = {one.name: describe_obstacles(one, metrics.now, with_keys=True) for one in metrics.queues}
         for queue in queues:
+            queue["obstacles"] = obstacles.get(queue["queue"], "")
             queue["startable"] = min(startable.get(queue["queue"], 0), queue["ready"])
             if queue["queue"] in busiest:
                 queue["busiest"] = dataclasses.asdict(busiest[queue["queue"]])
@@ -86,6 +89,9 @@ class Command(output.PrintingCommand):
                 output.write_table(self.stdout, labels, rows)
             else:
                 self.stdout.write("No unfinished or failed jobs. Use 'belay_jobs list' to see all jobs.")
+            for queue in queues:
+                if queue["obstacles"]:
+                    self.stdout.write(f"Queue {output.printable(queue['queue'])}: {queue['obstacles']}")
             self._write_keys(busiest)
             self._write_rates(rates)
             self.stdout.write(f"\nWorker processes seen recently: {len(nodes)}")

@@ -137,7 +137,7 @@ class ClaimStorage(Protocol):
 
     @read()
     def find_key_backlog(self, queue: str, limits: Limits, *, local_limit: int, now: datetime) -> Backlog:
-        """Return the due jobs of a partitioned queue that the limits of their own keys have room for.
+        """Return the due jobs of a partitioned queue that the limits of their own keys have room for, and those limits.
 
         The count may be a lower bound if thousands of partition keys have due jobs.
         """

@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from django_belay.contract.admission import Limits, Rate, window_overlap, window_start
+from django_belay.contract.admission import Limits, Rate, Room, window_overlap, window_start
 from django_belay.contract.job import JSON, Job, Lease
 from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.exceptions import Contended, StorageError, Unavailable
@@ -91,21 +91,25 @@ class ClaimMixin(BookmarkMixin):
     def find_key_backlog(self, queue: str, limits: Limits, *, local_limit: int, now: datetime) -> Backlog:
         wanted = LimitedDemand(demand=Demand(queue=queue, take=0), limits=limits, local_limit=local_limit)
         params = {**_limit_params(wanted, now), **floor_params(None), "now": now}
-        most = limits.get_key_room(running=0, spent=0, local_limit=local_limit).jobs
+        empty = limits.get_key_room(running=0, spent=0, local_limit=local_limit)
         rows = self.session.run("count_due_by_key", params | {"limit": MAX_EXAMINED})
         if sum(count for _, count, _, _ in rows) >= MAX_EXAMINED:  # One key's jobs may hide the other keys.
             if self.session.run("has_key_index", params)[0][0]:
                 rows = self.session.run(
-                    "count_due_by_key_head", params | {"limit": MAX_EXAMINED, "size": most}
+                    "count_due_by_key_head", params | {"limit": MAX_EXAMINED, "size": empty.jobs}
                 )
             else:
                 rows = self.session.run("count_due_by_key", params | {"limit": None})
-        rooms = {key: params["per_key"] - running for key, _, _, running in rows}
+        rates: dict[str, int] = {}
         if limits.has_key_rates:
-            for key, room in self.session.run("find_key_rooms", params | {"keys": list(rooms)}):
-                rooms[key] = min(rooms[key], int(room))
-        keys = ((Backlog(count=count, since=since), rooms[key]) for key, count, since, _ in rows)
-        return add_up(keys)
+            rates = dict(self.session.run("find_key_rooms", params | {"keys": [key for key, *_ in rows]}))
+
+        def get_room(key: str, running: int) -> Room:
+            room = limits.get_key_room(running=running, spent=0, local_limit=local_limit)
+            return room._replace(rate=int(rates.get(key, room.rate)))
+
+        keys = ((key, Backlog(count=due, since=since), get_room(key, busy)) for key, due, since, busy in rows)
+        return add_up(keys, empty)
 
     def debit_counters(self, debits: Sequence[tuple[str, int, int]], *, now: datetime) -> None:
         buckets, windows, amounts = map(list, zip(*debits, strict=True))

@@ -1,5 +1,6 @@
 """The backlog of a limited queue is what a claim with enough slots gets."""
 
+from dataclasses import replace
 from datetime import timedelta
 from unittest import mock
 
@@ -57,7 +58,7 @@ def find(store, clock, limits):
     info = QueueInfo(name="q", effective=QueueOpts(limit=(1, LOCAL_LIMIT), limits=limits))
     with mock.patch.object(queues, "list", return_value=[info]):
         [queue] = read_queues([], store.queue_stats(now=clock.now()), clock.now())
-    return queue.backlog
+    return replace(queue.backlog, held=())
 
 
 @pytest.mark.parametrize(("limits", "expected"), CASES.values(), ids=CASES)

@@ -18,6 +18,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.engine.processes.liveness import hash_kind
 from django_belay.problems import find_problems
+from django_belay.problems.alerts import build_alert
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing import simulated_time
 from tests.app import jobs
@@ -150,27 +151,6 @@ def test_paused_queue_with_due_jobs():
     assert found() == {"paused:default": "warning"}
 
 
-@pytest.mark.parametrize(
-    ("opts", "running", "reason"),
-    [
-        ({}, 0, "although workers have free slots"),
-        ({"partition": ["input", "tenant"]}, 0, "the same partition key"),
-        ({"global_limit": 1}, 1, "global concurrency limit"),
-        ({"rate": {"allowed": 0, "period": 60}}, 0, "rate limit has been reached"),
-        ({}, 10, "all worker slots are busy"),
-    ],
-)
-def test_long_wait_is_explained(opts, running, reason):
-    send_heartbeat()
-    storage().put_queue("default", opts, now=datetime.now(UTC))
-    before = datetime.now(UTC) - timedelta(minutes=20)
-    storage().insert_jobs([NewJob(kind="k") for _ in range(running + 1)], now=before)
-    if running:
-        claim(take=running)
-    assert found() == {"backlog:default": "warning"}
-    assert reason in texts()
-
-
 def test_one_failing_kind_in_a_busy_queue():
     fail()
     storage().insert_jobs([NewJob(kind="k") for _ in range(40)], now=datetime.now(UTC))
@@ -251,6 +231,15 @@ def test_invalid_and_unregistered_schedules():
 def set_cron(settings, expression, **options):
     entry = {"expression": expression, "kind": ECHO, "input": {"value": 1}, "timezone": "UTC", **options}
     settings.BELAY = {**settings.BELAY, "CRONS": {"report": entry}}
+
+
+def test_recovery_keeps_the_time_of_a_missed_run(settings):
+    set_cron(settings, "30 6 * * *")
+    with simulated_time(datetime(2030, 1, 9, 6, 30, tzinfo=UTC)) as clock:
+        tick()
+        clock.advance(timedelta(days=1, minutes=10))
+        alert = build_alert([], find_problems(), None)
+    assert alert.subject == "Resolved: Schedule report missed its run at 2030-01-10 06:30 UTC."
 
 
 def tick():

@@ -308,6 +308,18 @@ def test_problem_that_a_worse_one_covers_is_not_resolved(cluster):
     assert "Resolved: Queue mail has 1 job due but no workers.\n" in sent[2].text
 
 
+@pytest.mark.parametrize(
+    ("key", "first"),
+    [
+        ("schedule:Dr. Who", "Schedule Dr. Who did not run at 2027-01-09 17:30 UTC."),
+        ("backlog:mail", "Jobs in der Warteschlange mail warten bis zu 5 Min. lang."),
+    ],
+)
+def test_recovery_keeps_the_whole_first_sentence(key, first):
+    alert = alerts.build_alert([], [Problem(key, "error", f"{first} Check the workers. Soon.")], None)
+    assert alert.subject == f"Resolved: {first}"
+
+
 def test_successor_knows_what_was_announced(cluster):
     cluster.fail()
     assert len(cluster.run(90)) == 1

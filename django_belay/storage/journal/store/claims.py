@@ -15,6 +15,7 @@ import orjson
 from django_belay.contract.admission import (
     Limits,
     Rate,
+    Room,
     WindowUsage,
     debit,
     units_spent,
@@ -234,14 +235,17 @@ class ClaimOperations(Operations):
         for row in txn.indexes.get_ready_queue(queue).list_due(txn.now_ms):
             by_key[partition.get_key(row[partition.column])].append(row)
 
-        def describe(key: str, rows: Sequence[Row]) -> tuple[Backlog, int]:
+        def describe(key: str, rows: Sequence[Row]) -> tuple[str, Backlog, Room]:
             times = (max(row["ready_at"] or 0, get_unfrozen_ms(row["meta"]) or 0) for row in rows)
+            spent = count_spent(key) if limits.has_key_rates else 0
             return (
+                key,
                 Backlog(count=len(rows), since=to_datetime(min(filter(None, times), default=None))),
-                _get_key_room(limits, local_limit, count_spent, key, busy[key]),
+                limits.get_key_room(running=busy[key], spent=spent, local_limit=local_limit),
             )
 
-        return add_up(describe(key, rows) for key, rows in by_key.items())
+        empty = limits.get_key_room(running=0, spent=0, local_limit=local_limit)
+        return add_up((describe(key, rows) for key, rows in by_key.items()), empty)
 
     @locked
     def find_claimed(self, txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
