@@ -227,16 +227,6 @@ JOBS = """
     @case
     async def async_waits_park(ctx): await asyncio.gather(wait(ctx), wait(ctx))
 
-    @case(queue="chunks", chunk=Chunk(size=2, gather=0))
-    def chunk_fails(ctx, items: list[dict]): fail(Image(ctx.kind))
-
-    @case(queue="items", chunk=Chunk(size=2, gather=0))
-    def item_fails(ctx, items: list[dict]):
-        try:
-            fail(Image(ctx.kind))
-        except ValueError as error:
-            ctx.fail_item(0, error)
-
     @case(isolation="process")
     def isolated_fails(ctx):
         ctx._job_run.run.keeps_process = True  # As the Celery bridge does.
@@ -256,8 +246,7 @@ MIDDLEWARE = """
     ("settings", "middleware"), [("", []), (SENTRY, ["shop.jobs.surround"])], ids=["plain", "observed"]
 )
 def test_local_variables_are_freed(project, settings, middleware):
-    queues = {"default": 40, "chunks": 2, "items": 2}
-    options = {"QUEUES": queues, "CONCURRENCY": 40, "MIDDLEWARE": middleware}
+    options = {"QUEUES": {"default": 40}, "CONCURRENCY": 40, "MIDDLEWARE": middleware}
     project.create(JOBS + MIDDLEWARE * bool(middleware), settings, **options)
     kinds = project.python("for kind in CASES: kind.enqueue(); print(kind.kind)").split()
     project.start_worker()
@@ -268,6 +257,78 @@ def test_local_variables_are_freed(project, settings, middleware):
 
     eventually(lambda: not held(), timeout_s=90, what=lambda: f"{held()}\n{project.log()[-1500:]}")
     project.write("checked", "")
+
+
+CHUNKS = """
+    import logging
+
+    kept = []
+
+    class Keeper(logging.StreamHandler):
+        def emit(self, record):
+            kept.append(record)
+            super().emit(record)
+
+    def chunk(function):
+        case(function, queue=function.__name__, chunk=Chunk(size=3, gather=5))
+
+    @chunk
+    def raises(ctx, items: list[dict]): fail(Image(ctx.kind))
+
+    @chunk
+    def snoozes(ctx, items: list[dict]):
+        image = Image(ctx.kind)
+        ctx.snooze(3600)
+
+    @chunk
+    def marks(ctx, items: list[dict]):
+        try:
+            fail(Image(ctx.kind))
+        except ValueError as error:
+            ctx.fail_item(0, error)
+            ctx.fail_item(1, error)
+
+    @chunk
+    def returns(ctx, items: list[dict]):
+        try:
+            fail(Image(ctx.kind))
+        except ValueError as error:
+            return [error, error, None]
+
+    @chunk
+    def returns_nonsense(ctx, items: list[dict]): return Image(ctx.kind)
+
+    @dataclass
+    class Item:
+        def __post_init__(self):
+            if "shop.rejects" not in MADE:
+                fail(Image("shop.rejects"))
+
+    @chunk
+    def rejects(items: list[Item]): ...
+
+    @job
+    def forget(): kept.clear()
+"""
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_failed_chunks_are_freed(project, is_kept):
+    """Several jobs can have the same exception. If a log handler keeps it, it is freed with the handler's record."""
+    names = ("raises", "snoozes", "marks", "returns", "returns_nonsense", "rejects")
+    source = "    from dataclasses import dataclass\n" + JOBS.partition("    @step\n")[0] + CHUNKS
+    if is_kept:
+        source += "    logging.getLogger('django_belay').addHandler(Keeper())\n"
+    project.create(source, QUEUES={"default": 1, **dict.fromkeys(names, 1)})
+    project.python("for kind in CASES * 3: kind.enqueue()")
+    project.start_worker()
+    eventually(lambda: project.log().count("failed on attempt") == 11, what=project.log)
+    project.python("forget.enqueue()")
+
+    def held():
+        return [name for name in names if f"freed shop.{name}" not in project.notes()]
+
+    eventually(lambda: not held(), timeout_s=10, what=held)
 
 
 def test_retried_step_is_freed_although_a_thread_is_slow_to_return(project):

@@ -146,6 +146,11 @@ class ChunkContext:
                 outcomes[index] = error
         return [outcomes.get(index, error) for index in range(len(self.jobs))]
 
+    def forget_outcomes(self) -> None:
+        """Drop the references that form cycles with this context, once the outcomes have been read. Internal."""
+        self._outcomes.clear()
+        self._rollbacks.clear()
+
     def _parse_return_value(self, returned: object) -> list[ItemOutcome]:
         if returned is None:
             return [Result(None)] * len(self.jobs)

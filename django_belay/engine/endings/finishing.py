@@ -145,6 +145,10 @@ class Finisher:
                 result.error = _replace_error(result.error, run.pending())
         if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()
+        # The jobs of a chunk can share an exception, so add these references before any result counts them.
+        for result in results:
+            if result.error is not None:
+                result.ending = result.ending.with_error(result.error)
         acks = []
         for result in results:
             if isinstance(result.error, Decline):

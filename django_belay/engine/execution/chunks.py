@@ -62,7 +62,12 @@ class ChunkRunner:
         if valid:
             outcomes.update(zip((member for member, _ in valid), self._call_chunk(run, valid), strict=True))
         results = [_member_result(member, outcome) for member, outcome in outcomes.items()]
-        return self._finisher.finish(run, results, started=started)
+        try:
+            return self._finisher.finish(run, results, started=started)
+        finally:  # Every traceback leads to this frame, so these would be reference cycles.
+            del outcomes, results
+            if not run.is_abandoned:
+                run.left_out = {}
 
     def _find_cancelled(self, members: Sequence[Run]) -> set[int]:
         """Return the IDs of the jobs that were cancelled while their chunk was filling up."""
@@ -103,16 +108,17 @@ class ChunkRunner:
 
     def _call_chunk(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[ItemOutcome]:
         context = ChunkContext(run, [member for member, _ in valid], self._services)
+        returned: Any = None
         try:
             returned = self._call_chunk_function(run, context, [value for _, value in valid])
             run.end()
-            outcomes = context.endings(returned)
+            return _unless_cancelled(run, context.endings(returned))
         except BaseException as error:
             run.end()
-            outcomes = context.endings_after(error)
-        if run.pending is Interrupted:  # Every job in the call was cancelled, whatever the code did next.
-            return [Cancel(CANCEL_REQUESTED) for _ in valid]
-        return outcomes
+            return _unless_cancelled(run, context.endings_after(error))
+        finally:  # As in run(), this frame must not keep an exception.
+            del returned
+            context.forget_outcomes()
 
     def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
         arguments = (context, items) if run.definition.takes_context else (items,)
@@ -130,6 +136,11 @@ class ChunkRunner:
             run.end()
             run.exit_if_forked()
             context.refund()
+
+
+def _unless_cancelled(run: ChunkRun, outcomes: list[ItemOutcome]) -> list[ItemOutcome]:
+    """An interrupted call cancels all of its jobs, whatever its code did next."""
+    return [Cancel(CANCEL_REQUESTED) for _ in outcomes] if run.pending is Interrupted else outcomes
 
 
 def _member_result(member: Run, outcome: ItemOutcome) -> AttemptResult:
