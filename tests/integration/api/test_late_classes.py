@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from contextlib import suppress
 from functools import cached_property
 from itertools import count
 
@@ -141,10 +142,13 @@ def test_a_class_with_an_importable_base_reaches_its_handler(program, keeps_old_
 
 
 @every_program
-def test_otherwise_the_run_is_a_mismatch_and_the_next_one_has_the_class(program):
+@pytest.mark.parametrize("keeps_old_class", [False, True])
+def test_otherwise_the_run_is_a_mismatch_and_the_next_one_has_the_class(program, keeps_old_class):
     handle = start(program)
+    old = [sdk.Declined] if keeps_old_class else []
     sdk.restart()
     assert (finish(handle), done) == ("succeeded", ["declined"])
+    assert sdk.Declined not in old
     [entry] = handle.job.errors
     assert f"loaded the class paysdk:{sdk.name} only after" in entry["error"]
 
@@ -182,3 +186,51 @@ def test_a_class_that_no_handler_has_missed_stops_nothing(later):
     handle = start(renew, max_attempts=1)
     sdk.restart()
     assert (finish(handle), done) == ("succeeded", ["paysdk", "end"])
+
+
+def define_class():
+    class Declined(Exception):
+        pass
+
+    return Declined
+
+
+def throw(cls):
+    raise cls
+
+
+async def throw_async(cls):
+    raise cls
+
+
+def in_a_loop(ctx, call):
+    for number in range(3):
+        cls = define_class()
+        with suppress(cls):
+            call(ctx, number, cls)
+    ctx.wait_signal("go")
+
+
+def loops_over_steps(ctx):
+    in_a_loop(ctx, lambda ctx, number, cls: step(max_attempts=1)(throw)(cls))
+
+
+def loops_over_named_steps(ctx):
+    in_a_loop(ctx, lambda ctx, number, cls: ctx.step(f"charge {number}", throw, cls))
+
+
+async def loops_over_async_steps(ctx):
+    for number in range(4):
+        cls = define_class()
+        with suppress(cls):
+            await (
+                ctx.step(f"a{number}", throw_async, cls)
+                if number % 2
+                else step(max_attempts=1)(throw_async)(cls)
+            )
+    await ctx.wait_signal("go")
+
+
+@pytest.mark.parametrize("program", [loops_over_steps, loops_over_named_steps, loops_over_async_steps])
+def test_a_class_that_is_defined_again_after_its_handler_stops_nothing(program):
+    assert finish(start(program, max_attempts=1)) == "succeeded"

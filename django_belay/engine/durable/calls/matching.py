@@ -192,10 +192,14 @@ class Calls:
             self.request_stop(error)
         return error
 
-    def note_restored(self, error: Exception, parents: tuple[str, ...]) -> None:
-        """Note a recorded exception that is about to be raised again, inside these steps."""
+    def note_restored(self, error: Exception, parents: tuple[str, ...]) -> Exception:
+        """Note and return a recorded exception that is about to be raised again, inside these steps.
+
+        The frame that raises it must not have it in a variable, because that cycle would delay its release.
+        """
         self.deferred.failures.add(error)
         self.unloaded.add(error, parents)
+        return error
 
     def check_classes(self, parents: tuple[str, ...]) -> None:
         """Stop the run if a recorded exception may have missed a handler in the code inside these steps."""

@@ -6,32 +6,38 @@
         suspend()
 
 ``history.stored_exceptions`` can't prevent that if the class's nearest loaded base is built in. The run is then a
-mismatch, and the process's next run has the class. A class that only a later step loads has missed no handler.
+mismatch, and the process's next run has the class. A class has missed no handler if only a later step loads it, or if
+it appears once the exception has been freed.
 """
 
 from __future__ import annotations
 
-from django_belay.engine.durable.history import stored_exceptions
+from functools import cache
+
+from django_belay.engine.durable.history.stored_exceptions import OpenException, find_loaded, open_exceptions
 from django_belay.engine.endings.outcomes import iter_causes
 
 
-class UnloadedClasses(dict[tuple[tuple[str, ...], tuple[str, ...]], list[BaseException]]):
-    """A run's restored exceptions that lacked a class, by their classes' paths and the steps that they were raised in."""
+class UnloadedClasses(dict[OpenException, tuple[str, ...]]):
+    """A run's restored exceptions that may lack a class, and the steps that each was raised in."""
 
     def add(self, error: BaseException, parents: tuple[str, ...]) -> None:
         for one in iter_causes(error):
-            if stored_exceptions.list_unloaded(one):
-                self.setdefault((stored_exceptions.list_paths(one), parents), []).append(one)
+            if opened := open_exceptions.get(id(one)):
+                self[opened] = parents
 
     def find_late(self, parents: tuple[str, ...], *, is_concurrent: bool) -> str | None:
         """Return a class that has appeared too late for the code inside these steps, or for the job's own."""
-        for (paths, raised_in), errors in list(self.items()):
-            is_later_step = raised_in[: len(parents)] != parents
+        find = cache(find_loaded)
+        for opened, raised_in in list(self.items()):
+            is_later_step, at_end = raised_in[: len(parents)] != parents, opened.at_end
             if is_later_step and is_concurrent:  # Another task may have loaded it, and is going to get here.
                 continue
-            for path, cls in stored_exceptions.find_loaded(paths).items():
-                for error in (one for one in errors if path in stored_exceptions.list_unloaded(one)):
+            for path, cls in (at_end or find(opened.paths)).items():
+                if cls not in opened.known:
                     if not is_later_step:
                         return path
-                    stored_exceptions.add_class(error, cls)
+                    opened.add_class(cls)
+            if at_end:
+                self.pop(opened, None)
         return None

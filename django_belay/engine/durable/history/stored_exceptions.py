@@ -57,8 +57,36 @@ _SCALARS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], object]]] 
     ),
 }
 _CONTAINERS: dict[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
-# The restored exceptions that may get further classes, and their records, by ID.
-_open: dict[int, tuple[ref[BaseException], dict[str, JSON]]] = {}
+#: The restored exceptions that may get further classes, by ID.
+open_exceptions: dict[int, OpenException] = {}
+
+
+class OpenException:
+    """A restored exception whose class can't be imported, so that another with the same path can appear.
+
+    Attributes:
+        known: The classes that existed when it was restored, and those that it has gained.
+        at_end: Once it has been freed, the classes that were loaded then. It can't have missed a later one.
+    """
+
+    def __init__(self, error: Exception, data: dict[str, JSON], classes: list[type]) -> None:
+        self.data, self.paths, self.known = data, tuple(data["classes"]), set(classes)
+        self.at_end: dict[str, type] | None = None
+        self._find = ref(error, partial(self._close, id(error)))
+
+    def _close(self, key: int, _: object) -> None:
+        del open_exceptions[key]
+        self.at_end = find_loaded(self.paths)
+
+    def add_class(self, cls: type) -> None:
+        """Make the exception an instance of a class that has one of its paths, if Python allows that."""
+        error = self._find()
+        with suppress(Exception):
+            if error is not None and not isinstance(error, cls):
+                old = type(error)
+                bases = old.__bases__[:_MAX_BASES] if _is_substitute(old) else (old,)
+                set_class(error, _substitute([cls, *bases], self.data))
+            self.known.update(cls.__mro__)
 
 
 class _NotStored:
@@ -102,24 +130,12 @@ def decode_exception(data: dict[str, JSON]) -> Exception:
     error = _rebuild(classes, data)
     base = next(filter(_is_importable, classes), Exception)
     if _path(base) != data["classes"][0]:
-        key = id(error)
         with suppress(TypeError):  # A class with __slots__ has no weak references.
-            _open[key] = ref(error, lambda _: _open.pop(key, None)), data
-        if _is_substitute(type(error)):
-            type(error)._belay_unloaded = set(data["classes"]) - set(map(_path, classes))  # type: ignore[attr-defined]
-        watch_subclasses(base, _share_class)
-        for cls in find_loaded(data["classes"]).values():  # Another thread may have just made one.
-            add_class(error, cls)
+            open_exceptions[id(error)] = opened = OpenException(error, data, classes)
+            watch_subclasses(base, _share_class)
+            for cls in find_loaded(opened.paths).values():  # Another thread may have just made one.
+                opened.add_class(cls)
     return error
-
-
-def list_paths(error: BaseException) -> tuple[str, ...]:
-    return tuple(vars(type(error))["_belay_stored"]["classes"])
-
-
-def list_unloaded(error: BaseException) -> set[str]:
-    """Return the paths of the recorded classes that a restored exception lacks, because they weren't loaded."""
-    return set(vars(type(error)).get("_belay_unloaded", ()))
 
 
 def find_loaded(paths: Collection[str]) -> dict[str, type]:
@@ -132,23 +148,10 @@ def find_loaded(paths: Collection[str]) -> dict[str, type]:
     return {_path(cls): cls for cls in found}
 
 
-def add_class(error: BaseException, cls: type) -> None:
-    """Make a restored exception an instance of a class that has one of its paths, if Python allows that."""
-    old = type(error)
-    with suppress(Exception):
-        if not isinstance(error, cls):
-            bases = old.__bases__[:_MAX_BASES] if _is_substitute(old) else (old,)
-            new = _substitute([cls, *bases], _open[id(error)][1])
-            new._belay_unloaded = list_unloaded(error) - set(map(_path, cls.__mro__))  # type: ignore[attr-defined]
-            set_class(error, new)
-
-
 def _share_class(cls: type) -> None:
-    if _is_substitute(cls):
-        return
-    for reference, data in _open.copy().values():
-        if _path(cls) in data["classes"] and (error := reference()) is not None:
-            add_class(error, cls)
+    for opened in () if _is_substitute(cls) else open_exceptions.copy().values():
+        if _path(cls) in opened.paths:
+            opened.add_class(cls)
 
 
 def _is_substitute(cls: type) -> bool:

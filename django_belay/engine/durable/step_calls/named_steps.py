@@ -275,9 +275,8 @@ class NamedCall:
         fields = read_value(self._failure)
         if "error" not in fields:
             self._raise_mismatch("an earlier run cancelled it")
-        error = restore_exception(fields["error"], self._job_run.services)
-        self._calls.note_restored(error, self._sequence.parents[:-1])
-        raise error
+        services, parents = self._job_run.services, self._sequence.parents[:-1]
+        raise self._calls.note_restored(restore_exception(fields["error"], services), parents)
 
     def _repeat_changes(self) -> None:
         record = self._replayed

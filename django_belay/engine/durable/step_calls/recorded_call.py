@@ -139,6 +139,11 @@ class RecordedCall:
             if recorded := read_header(record):
                 call.watch.replay(call.header, recorded, is_loaded=self._steps.history.is_loaded(record.name))
 
+    def _restore(self, stored: Any) -> Exception:
+        error = restore_exception(stored, self._call.job_run.services)
+        self._call.note_nested_error(error)
+        return self._calls.note_restored(error, self._call.outer.parents)
+
     def _replay_result(self) -> Any:
         call = self._call
         # A failure takes precedence over a value that was recorded too late for the job to see it.
@@ -148,10 +153,7 @@ class RecordedCall:
             if "error" not in fields:
                 call.raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
-            error = restore_exception(fields["error"], call.job_run.services)
-            self._calls.note_restored(error, call.outer.parents)
-            call.note_nested_error(error)
-            raise error
+            raise self._restore(fields["error"])
         repeat = None if call.name in self._steps.history.steps else _find_repeat(call)
         if repeat:
             self._steps.history.used.add(repeat.name)
