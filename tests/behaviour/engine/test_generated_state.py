@@ -71,18 +71,17 @@ def generate_block(rng, is_correct):
 
 
 def is_exempt(block):
-    """Return whether a run ends before the block's hash is recorded, in a shape that the manual admits."""
-    if block.kind not in ("tasks", "threads"):
+    """Return whether the job changes a concurrent step's argument, and a run ends before the block's hash is recorded.
+
+    The step's patch then has changes that a replay can't attribute, and a correct job may go on to make equal ones.
+    """
+    if block.kind not in ("tasks", "threads") or block.members[0].place not in ARGUMENTS:
         return False
     steps = [one for one in block.members if one.duration is not None]
-    is_cut = any(one.accident for one in steps)
-    job_changes = any(one.job_changes for one in block.members)
-    step_changes = any(one.step_changes for one in steps)
-    if job_changes and step_changes:
-        return is_cut or block.pause in ("error", "kill")
-    if block.members[0].place in ARGUMENTS:
-        return job_changes and (is_cut or block.pause == "kill")
-    return step_changes and is_cut and block.kind == "threads"
+    is_unhashed = block.pause == "kill" or (block.pause == "error" and any(one.step_changes for one in steps))
+    return any(one.job_changes for one in block.members) and (
+        is_unhashed or any(one.accident for one in steps)
+    )
 
 
 class SdkError(Exception):

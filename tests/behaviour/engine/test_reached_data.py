@@ -494,6 +494,60 @@ def test_lost_change_of_concurrent_steps_freezes_the_job(driver, shape):
     assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
 
 
+@pytest.mark.parametrize("items", [list, set, dict])
+@pytest.mark.parametrize("adder", ["job", "retried step"])
+def test_other_additions_do_not_hide_a_lost_one_from_a_retry(driver, adder, items):
+    failures = []
+
+    def add(number, self):
+        self.errors.append({"row": number}) if items is list else self.errors.update({number: "bad"})
+
+    def job(ctx):
+        importer = Service(errors=items())
+
+        def check(number):
+            if number:
+                fail_first(failures)
+            importer.call(partial(add, number) if number == 0 or adder != "job" else id)
+
+        with ThreadPoolExecutor(1) as pool:
+            list(pool.map(check, range(2)))
+        if adder == "job":
+            add(2, importer)
+        ctx.step("publish", pytest.fail)
+
+    assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
+
+
+@cases(
+    keeps=lambda gallery: None,
+    removes=lambda gallery: gallery.done.remove(0),
+    converts=lambda gallery: setattr(gallery, "done", list(map(str, gallery.done))),
+    outgrows=lambda gallery: gallery.done.extend([[0] * 500] * 500),
+)
+def test_job_may_rework_the_results_that_it_collected_before_a_retry(driver, make):
+    failures = []
+
+    async def job(ctx):
+        gallery = Service(done=[], last=[], count=0)
+
+        async def resize(number, _):
+            await asyncio.sleep(0.02 * number)
+            if number == 2:
+                fail_first(failures)
+
+        async def work(number):
+            await gallery.await_call(partial(resize, number))
+            gallery.done.append(number)
+            gallery.last, gallery.count = [number], gallery.count + 1
+
+        await asyncio.gather(*map(work, range(3)))
+        make(gallery)
+        await ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+
+
 class SlowSubmitter(ThreadPoolExecutor):
     """A pool whose calls start before ``submit()`` returns."""
 

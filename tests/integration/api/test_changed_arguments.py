@@ -1,11 +1,13 @@
 """A change that a replay doesn't repeat is reported only if that matters: cheaply by a worker, thoroughly by a test."""
 
 import asyncio
+import io
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
+from types import SimpleNamespace
 
 import pytest
 import requests
@@ -492,6 +494,54 @@ def test_interruptions_find_a_changed_data_frame():
     assert finish(job.enqueue(is_changed=False), interrupt=True) == "succeeded"
     with pytest.raises(StepMismatch, match="changed its argument"):
         finish(job.enqueue(is_changed=True), interrupt=True)
+
+
+def list_tables():
+    """Return how to make each kind of table, how to read it and how to change it."""
+    import numpy as np
+    import pandas as pd
+    from openpyxl import Workbook
+
+    def make_book():
+        (book := Workbook()).active["C3"] = "total"
+        return book
+
+    def make_frame():
+        return pd.DataFrame({"sku": "a", "price": np.arange(1000.0), "at": pd.NaT})
+
+    def read_book(book):
+        list(book.active.iter_rows(max_row=500))
+        book.save(io.BytesIO())
+
+    return {
+        "frame": (make_frame, lambda frame: frame.to_csv(), lambda frame: frame.update(frame.price * 2)),
+        "series": (lambda: make_frame().price, lambda prices: prices.sum(), lambda prices: prices.pop(5)),
+        "array": (lambda: np.zeros((50, 50)), np.sum, lambda array: array.fill(1)),
+        "workbook": (make_book, read_book, lambda book: book.active.append(["a"])),
+        "sheet": (lambda: make_book().active, lambda sheet: sheet["A9"], lambda sheet: sheet.append(["a"])),
+    }
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("place", ["argument", "object", "closure"])
+@pytest.mark.parametrize("kind", ["frame", "series", "array", "workbook", "sheet"])
+def test_worker_finds_a_changed_table(kind, place):
+    make, read, change = list_tables()[kind]
+
+    def main(ctx, is_changed: bool):
+        table, action = make(), change if is_changed else read
+        if place == "argument":
+            use(table, lambda table: [action(table), None][1])
+        elif place == "object":
+            use(SimpleNamespace(table=table), lambda holder: [action(holder.table), None][1])
+        else:
+            ctx.step("use", lambda: [action(table), None][1])
+        ctx.sleep("pause", 1)
+
+    job = deploy(main)
+    assert finish(job.enqueue(is_changed=False)) == "succeeded"
+    assert freezes(handle := job.enqueue(is_changed=True))
+    assert "which a replay does not repeat" in last_error(handle)
 
 
 def test_hash_of_an_encrypted_jobs_shared_data_is_encrypted():

@@ -29,15 +29,18 @@ from itertools import islice
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from django_belay._compat.tables import find_table_type
 from django_belay.engine.durable.arguments.contents import (
     FUNCTION_TYPES,
     JSON_SCALARS,
     MAX_ITEMS,
     SCALARS,
+    count_items,
     holds_only_data,
     is_inert,
     is_plain_object,
     is_python_object,
+    list_functions,
     list_parts,
     outline,
     read_attributes,
@@ -59,8 +62,8 @@ from django_belay.engine.hooks import DjangoValues
 
 #: Starts the name of the hash of an attribute of ``self``.
 ATTRIBUTE = "attribute-1:"
-#: The number of changed attributes that a record names for one argument.
-_MAX_SETS = 10
+#: The number of changed attributes that a record names for one argument, and of the added items for each.
+_MAX_SETS, _MAX_ADDED = 10, 20
 
 # The hashed objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed_by_steps: WeakValueDictionary[int, object] = WeakValueDictionary()
@@ -78,8 +81,21 @@ class Snapshot(NamedTuple):
     contents: dict[Any, Any]
 
 
+class Change(NamedTuple):
+    """Attributes that a step has changed, whether they have their former values, and the items that it has added."""
+
+    holder: object
+    names: list[str]
+    is_lost: bool
+    added: dict[str, int]
+
+
 class _Outline(list[Any]):
     """The outline of an attribute. Unlike other values, two of these can safely be compared with ``==``."""
+
+    def __init__(self, value: object, data: Any) -> None:
+        super().__init__([data])
+        self.value = value
 
 
 class Argument:
@@ -87,7 +103,7 @@ class Argument:
 
     Attributes:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
-        watched: The objects whose attributes the step may set: ``self``, saved instances, plain objects and closures.
+        watched: The objects whose attributes the step may set: ``self``, saved instances, plain objects, tables and closures.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
         instances: The model instances in the argument, including those of watched objects and of model forms.
         restored_fields: The fields that a replay restores, by the ID of their instance. See ``new_instances.py``.
@@ -147,6 +163,9 @@ class Argument:
             self.hashed.append(value)
         if type(value) in context_types or id(value) in parents:
             return
+        if type(value) not in (dict, list) and find_table_type(value):
+            self._watch(value)
+            return
         items = self.read_items(value)
         if items is None:
             self.visit_object(value)
@@ -164,7 +183,8 @@ class Argument:
             self._watch(value)
             return
         if type(value) in FUNCTION_TYPES:
-            self._watch_function(value)
+            for function in list_functions(value):
+                self._watch_variables(function)
             return
         instance = self.django.get_form_instance(value)
         if is_model(instance):
@@ -181,21 +201,13 @@ class Argument:
         self._watch(value)
         self.instances += filter(is_model, read_attributes(value).values())
 
-    def _watch_function(self, function: object) -> None:
-        """Watch the variables of a function, and of the functions among them."""
-        if id(function) in self._watched_ids:
-            return
-        variables = read_state(function)
-        if variables:
+    def _watch_variables(self, function: object) -> None:
+        if variables := read_state(function):
             self._watch(function)
-        for name, item in variables.items():
-            if type(item) in SCALARS:
-                continue
-            if type(item) in FUNCTION_TYPES:
-                self._watch_function(item)
-            elif name == "self" and not is_model(item):
-                self._selves.add(id(item))
-                self._watch(item)
+        receiver = variables.get("self")
+        if type(receiver) not in SCALARS and not is_model(receiver):
+            self._selves.add(id(receiver))
+            self._watch(receiver)
 
     def _watch(self, value: Any) -> None:
         if id(value) not in self._watched_ids:
@@ -216,7 +228,7 @@ class Argument:
                     data = outline(item, self.room, instances)
                     # A model instance is watched by itself, and a replay may restore its key.
                     if data is not UNKNOWN and not is_model(item):
-                        attributes[name] = _Outline([data])
+                        attributes[name] = _Outline(item, data)
         return attributes
 
     def holds_only_data(self, value: object) -> bool:
@@ -239,7 +251,8 @@ class Argument:
         The result is stored. Each of its keys is present only if it applies:
 
         - ``container``: the index of the first of ``containers`` that has changed, unless its ID is in ``repeated``.
-        - ``sets``: for each change to ``watched``, the object's index, the attributes and a hash of their former values.
+        - ``sets``: for each change to ``watched``, the object's index, the attributes, a hash of their former values,
+          and the result of ``_count_added()``.
         - ``returned``: the step has made one of those changes and returned the argument.
         - ``inserted_all_but``: the indexes of the new instances that still have no primary key.
         - ``streams``: the use of each of ``streams``.
@@ -264,10 +277,12 @@ class Argument:
 
     def _iter_sets(self) -> Iterator[list[Any]]:
         for index, (item, before) in enumerate(self.watched):
-            if changed := self._list_set_attributes(item, before):
+            now = self.read_attributes(item)
+            if changed := self._list_set_attributes(item, before, now):
                 # If a row has any new value, the step has refreshed the instance, or its change has been saved since.
                 for names in [changed] if is_model(item) else [[name] for name in changed]:
-                    yield [index, names, _hash_attributes(before, names)]
+                    added = {} if is_model(item) else _count_added(before.get(names[0]), now.get(names[0]))
+                    yield [index, names, _hash_attributes(before, names), added]
 
     def _is_in_row(self, index: int, names: list[str]) -> bool:
         """Return whether changed fields were written without ``save()``, or loaded. The row may change back later."""
@@ -289,13 +304,13 @@ class Argument:
                 return index
         return None
 
-    def _list_set_attributes(self, value: Any, before: dict[str, Any]) -> list[str]:
+    def _list_set_attributes(self, value: Any, before: dict[str, Any], now: dict[str, Any]) -> list[str]:
         """Return the public attributes that hold new data. Private ones are usually caches."""
         if is_model(value) and value.pk is None:  # The step has deleted it.
             return []
         saved = _saved.get(value._state, {}) if is_model(value) else {}
         restored = self.restored_fields.get(id(value), ())
-        names, now = [], self.read_attributes(value)
+        names = []
         for name in now if is_model(value) else now | before:  # Deleting a field only defers it.
             if not _is_public(name) or _is_same(now.get(name), before.get(name)) or name in restored:
                 continue
@@ -311,14 +326,14 @@ class Argument:
                 names.append(name)
         return names
 
-    def iter_sets(self, effects: Mapping[str, Any]) -> Iterator[tuple[object, list[str], bool]]:
-        """Yield each object and attributes that a step has changed, and whether these have their former values."""
+    def iter_sets(self, effects: Mapping[str, Any]) -> Iterator[Change]:
+        """Yield each change that a step has made to the attributes of an object."""
         is_old = "set" in effects  # Releases up to 2.0 stored one change, and hashed the values themselves.
-        for index, names, before in [effects["set"]] if is_old else effects.get("sets", ()):
+        for index, names, before, *added in [effects["set"]] if is_old else effects.get("sets", ()):
             if index < len(self.watched):
                 item = self.watched[index].value
                 attributes = read_state(item) if is_old else self.read_attributes(item)
-                yield item, names, _hash_attributes(attributes, names) == before
+                yield Change(item, names, _hash_attributes(attributes, names) == before, dict(*added))
 
     def find_lost_container(self, effects: Mapping[str, Any]) -> object:
         """Return the container that lacks a change which the recorded step made, if any."""
@@ -342,6 +357,15 @@ class Argument:
             variables = (state.get(name) for name in names)
             return all(is_plain_object(one) and self.is_client(one, ()) for one in variables)
         return not all(map(is_inert, list_parts(state)))
+
+
+def _count_added(before: object, after: object) -> dict[str, int]:
+    """Return the hashes of the items that a value has gained in place, and how many of each it now has."""
+    if type(before) is _Outline and type(after) is _Outline and before.value is after.value:
+        had, has = count_items(before[0]), count_items(after[0])
+        if had is not None and has is not None:
+            return {item: has[item] for item in islice(has - had, _MAX_ADDED)}
+    return {}
 
 
 def _is_public(name: object) -> bool:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import time, timedelta
 from decimal import Decimal
@@ -21,11 +22,13 @@ from typing import Any
 from uuid import UUID
 
 from django_belay._compat.cpython import read_closure
+from django_belay._compat.tables import find_table_type, sample_table
 from django_belay.engine.caller.sequences import StepInfo
 from django_belay.engine.durable.arguments.fingerprints import (
     UNKNOWN,
     context_types,
     describe,
+    fingerprint,
     is_lazy_attribute,
     is_model,
     is_read_only_mapping,
@@ -46,6 +49,10 @@ FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 MAX_ITEMS, _MAX_TEXT = 200, 1_000
 
 
+class _Length(str):
+    """Stands for a container that is too large for an outline."""
+
+
 def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = None) -> Any:
     """Return a copy of the public data in a value, at a cost that doesn't depend on its size.
 
@@ -55,10 +62,8 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
     cls = type(value)
     if cls in SCALARS:
         return [len(value), value[:_MAX_TEXT]] if cls in (str, bytes) and len(value) > _MAX_TEXT else value
-    if (cls is dict or cls is list) and (
-        not value or len(value) > room
-    ):  # A shortcut for the commonest case.
-        return f"{len(value)} items" if value else cls()
+    if (cls is dict or cls is list) and not 0 < len(value) <= room:  # A shortcut for the commonest case.
+        return _Length(f"{len(value)} items") if value else cls()
     if is_model(value):
         is_saved = not value._state.adding
         if is_saved and instances is not None:
@@ -66,21 +71,43 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
         return describe(value) if is_saved else value._meta.label
     if issubclass(cls, (*_COLLECTIONS, bytearray)) or is_read_only_mapping(value):
         if len(value) > room:
-            return f"{len(value)} items"
+            return _Length(f"{len(value)} items")
     elif _is_own(cls) or issubclass(cls, _LOGGERS):
         return UNKNOWN
+    elif find_table_type(value):
+        return fingerprint([outline(cell, 0) for cell in sample_table(value, room or 1)])
     items = read_items(value)
     if items is None and is_plain_object(value):
         items = read_public(value)
     if items is None:
         return describe(value)
     if len(items) > room:
-        return f"{len(items)} items"
+        return _Length(f"{len(items)} items")
     share = (room - len(items)) // (sum(type(item) not in SCALARS for item in items.values()) or 1)
     parts = {key: outline(item, share, instances) for key, item in items.items()}
     if issubclass(cls, (set, frozenset)):
         return set(map(describe, parts.values()))
     return list(parts.values()) if issubclass(cls, (list, tuple, deque)) else parts
+
+
+def count_items(data: Any) -> Counter[str] | None:
+    """Count the hashes of the keys in an outline, and of the values in its lists and sets, unless it omits some."""
+    items = list(_iter_items(data, "", is_listed=False))
+    return None if None in items else Counter(map(fingerprint, items))
+
+
+def _iter_items(data: Any, path: str, *, is_listed: bool) -> Iterator[str | None]:
+    if type(data) is dict:
+        for key, item in data.items():
+            yield (inner := f"{path}/{describe(key)}")
+            yield from _iter_items(item, inner, is_listed=is_listed)
+    elif type(data) in (list, set):
+        for item in data:
+            yield from _iter_items(item, path, is_listed=True)
+    elif type(data) is _Length:
+        yield None
+    elif is_listed:
+        yield f"{path}={describe(data)}"
 
 
 def is_plain_object(value: object, depth: int = 2) -> bool:
@@ -99,7 +126,7 @@ def is_inert(value: object, depth: int = 2) -> bool:
     cls = type(value)
     if cls in SCALARS or _has_data_type(value) or issubclass(cls, _LOGGERS) or _is_own(cls):
         return True
-    return depth > 0 and is_plain_object(value, depth - 1)
+    return bool(find_table_type(value)) or (depth > 0 and is_plain_object(value, depth - 1))
 
 
 def _is_own(cls: type) -> bool:
@@ -116,6 +143,8 @@ def read_public(value: object) -> dict[str, Any]:
 def read_state(value: Any) -> dict[str, Any]:
     """Return an object's attributes and slots, or the variables that a function has without being passed them."""
     cls = type(value)
+    if find_table_type(value):
+        return {"cells": value}
     if cls not in FUNCTION_TYPES:
         attributes = read_attributes(value)
         return attributes | read_slots(value) if hasattr(cls, "__slots__") else attributes
@@ -126,6 +155,16 @@ def read_state(value: Any) -> dict[str, Any]:
     if "__wrapped__" in vars(value):  # A decorator's own variables serve the whole process.
         return {"function": inspect.unwrap(value)}
     return {} if str(value.__module__).startswith("django_belay.") else read_closure(value)
+
+
+def list_functions(function: object) -> list[object]:
+    """Return a function, and those that it can reach through its variables."""
+    functions = [function]
+    for one in functions:  # The list grows during the loop.
+        for item in read_state(one).values():
+            if type(item) in FUNCTION_TYPES and not any(item is known for known in functions):
+                functions.append(item)
+    return functions
 
 
 def read_slots(value: object) -> dict[str, object]:

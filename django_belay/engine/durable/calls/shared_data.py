@@ -12,12 +12,15 @@ value and the job's position. A replay whose value differs there diverges.
 
 A run that ends before that call records the hashes without a position. The next run may rightly add to the values, so it
 compares only a container that may have been changed twice, and that none of its own steps has changed. An attribute or a
-variable that has no hash must have changed by the time that the job does new work.
+variable that has no hash must have changed by the time that the job does new work. If the job only adds to it, it must also
+end up with the items that it gained during the replayed steps, since only the job's own code can add those again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count, takewhile
@@ -25,7 +28,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.engine.caller.current import pool_task
 from django_belay.engine.caller.threads import starters
-from django_belay.engine.durable.arguments.contents import outline, read_state
+from django_belay.engine.durable.arguments.argument_changes import Change, Snapshot
+from django_belay.engine.durable.arguments.contents import MAX_ITEMS, count_items, outline, read_state
 from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.history.steps import Steps
@@ -55,6 +59,8 @@ class SharedValue:
         keys: The names that the calls have for it, in the order in which they ended.
         is_live: Whether it has changed during a step that this run did not replay.
         may_repeat: Whether a patch has changed it while other code was on its way to doing the same, once that is known.
+        added: The items that it gained during the replayed steps.
+        seen: The items that it has had in this run, and ``first`` is the object that had them first.
     """
 
     holder: object
@@ -63,11 +69,27 @@ class SharedValue:
     keys: list[str] = field(default_factory=list)
     is_live: bool = False
     may_repeat: bool | None = None
+    added: Counter[str] = field(default_factory=Counter)
+    seen: Counter[str] = field(default_factory=Counter)
+    first: object = None
+
+    @property
+    def value(self) -> object:
+        return read_state(self.holder).get(self.name) if self.name else self.holder
+
+    def count_items(self, room: int = MAX_ITEMS) -> Counter[str] | None:
+        with suppress(Exception):  # It is too deep or unreadable, or another thread is changing it.
+            return count_items(outline(self.value, room))
+        return None
+
+    def lacks_items(self) -> bool:
+        """Return whether an added item is missing, unless the job has replaced the value or removed others from it."""
+        items = self.count_items(_MAX_ITEMS) if self.added and self.value is self.first else None
+        return items is not None and self.seen <= items and not self.added <= items
 
     def compute_hash(self) -> str:
-        value = read_state(self.holder).get(self.name) if self.name else self.holder
         try:
-            return fingerprint(_without_order(outline(value) if self.name else outline(value, _MAX_ITEMS)))
+            return fingerprint(_without_order(outline(self.value, MAX_ITEMS if self.name else _MAX_ITEMS)))
         except Exception:  # It is too deep or unreadable.
             return ""
 
@@ -100,9 +122,20 @@ class SharedData:
         shared.keys.append(key)
         return shared
 
-    def expect_change(self, shared: SharedValue) -> None:
-        """Note an attribute that lacks the change in a replayed call's record, which other tasks may still make."""
-        self._expected[shared] = shared.compute_hash()
+    def expect(self, shared: SharedValue, change: Change) -> None:
+        """Note the change to an attribute in a replayed call's record, which other tasks may still make."""
+        if change.is_lost:
+            self._expected[shared] = shared.compute_hash()
+        shared.first = shared.first if shared.added else shared.value
+        shared.added |= Counter(change.added)
+        self.observe([Snapshot(shared.holder, {shared.name: None})])
+
+    def observe(self, snapshots: Iterable[Snapshot]) -> None:
+        """Note the items that some attributes have now, which later shows whether the job removes any."""
+        for holder, names in snapshots:
+            for name in names:
+                if (shared := self.pending.get((id(holder), name))) and shared.added:
+                    shared.seen |= shared.count_items() or Counter()
 
     def check(self, calls: Calls) -> None:
         """Check the values as the job begins a durable call. Their hashes count only if the job is alone."""
@@ -130,15 +163,20 @@ class SharedData:
     def _check_expected(self) -> None:
         expected, self._expected = self._expected, {}
         for shared, before in expected.items():
-            recorded = self._find_hash(shared)
-            if not (recorded and recorded.position) and shared.compute_hash() == before:
+            if not self._has_position(shared) and shared.compute_hash() == before:
                 shared.report()
+
+    def _has_position(self, shared: SharedValue) -> bool:
+        recorded = self._find_hash(shared)
+        return bool(recorded and recorded.position)
 
     def _settle(self, calls: Calls, position: str, *, is_last: bool = False) -> None:
         pending, self.pending, unrecorded = self.pending, {}, []
         self._check_expected()
         for shared in pending.values():
             recorded = None if shared.is_live else self._find_hash(shared)
+            if shared.added and not self._has_position(shared) and shared.lacks_items():
+                shared.report()
             if recorded:
                 is_comparable = recorded.position == position or (not recorded.position and shared.may_repeat)
                 if is_comparable and shared.compute_hash() != recorded.value:

@@ -13,8 +13,9 @@ from collections.abc import Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
+from django_belay._compat.tables import find_table_type
 from django_belay.engine.durable.arguments.argument_changes import Argument
-from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
+from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, list_functions, read_state
 from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.legacy import arguments as legacy
 from django_belay.engine.durable.arguments.legacy import lost_keys
@@ -141,6 +142,8 @@ def report_attributes(
     hint = f"Return the new value of {names[0]!r} or, if it is a cache, start its name with an underscore."
     if is_model(holder):
         hint = f"Return the new value of {names[0]!r}, or save the instance in the step."
+    elif find_table_type(holder):
+        hint = "Change a copy, and return its rows or save it to a file."
     if parameter == CLOSURE or type(holder) in FUNCTION_TYPES:
         job_run.calls.diverge(f"Step {step!r} changed {names[0]!r}, which a replay does not repeat.", hint)
     else:
@@ -153,7 +156,8 @@ def outlives_run(job_run: DurableRun, holder: object, name: str) -> bool:
     candidates = {id(one): one for one in (holder, value) if type(one) not in SCALARS}
     if not lasting.keys().isdisjoint(candidates):
         return True
-    closure = _read_all_variables(job_run.run.definition.function)
+    functions = list_functions(job_run.run.definition.function)
+    closure = [pair for function in functions for pair in read_state(function).items()]
     if type(holder) in FUNCTION_TYPES and any(key == name and item is value for key, item in closure):
         return True
     # A module that loads lazily must not see the lookup.
@@ -164,16 +168,6 @@ def outlives_run(job_run: DurableRun, holder: object, name: str) -> bool:
             lasting |= {key: candidates[key] for key in found}
             return True
     return False
-
-
-def _read_all_variables(function: object) -> list[tuple[str, object]]:
-    """Return the names and values of the variables of a function, and of the functions among them."""
-    variables, seen = list(read_state(function).items()), {id(function)}
-    for _, item in variables:  # The list grows during the loop.
-        if type(item) in FUNCTION_TYPES and id(item) not in seen:
-            seen.add(id(item))
-            variables += read_state(item).items()
-    return variables
 
 
 def _report_change(job_run: DurableRun, step: str, parameter: str, hint: str) -> None:

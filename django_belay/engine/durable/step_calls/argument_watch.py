@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
-from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument
+from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument, Change
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument, is_model
@@ -164,8 +164,10 @@ class ArgumentWatch:
             for index, container in enumerate(self._changed):
                 self._share_container(index, container).is_live = True
             for parameter, effects in header.effects.items() if header.effects else ():
-                for holder, names, _ in self.objects[parameter].iter_sets(effects):
-                    self._share_attribute(parameter, holder, names).is_live = True
+                for change in self.objects[parameter].iter_sets(effects):
+                    self._share_attribute(parameter, change).is_live = True
+        if self._job_run.calls.shared.pending:
+            self._job_run.calls.shared.observe(one for each in self.objects.values() for one in each.watched)
 
     def _share_container(self, index: int, container: object) -> shared_data.SharedValue:
         report = partial(
@@ -175,8 +177,8 @@ class ArgumentWatch:
         )
         return self._job_run.calls.shared.add(f"{self._step}:{index}", container, "", report)
 
-    def _share_attribute(self, parameter: str, holder: object, names: list[str]) -> shared_data.SharedValue:
-        argument, step = self.objects[parameter], self._step
+    def _share_attribute(self, parameter: str, change: Change) -> shared_data.SharedValue:
+        argument, step, holder, names = self.objects[parameter], self._step, change.holder, change.names
         report = partial(
             argument_checks.report_attributes, self._job_run, step, parameter, argument, holder, names
         )
@@ -278,18 +280,16 @@ class ArgumentWatch:
             argument_checks.replay_effects(self._job_run, self.objects, recorded)
             for parameter, argument in self.objects.items():
                 effects = recorded.effects.get(parameter, {})
-                for holder, names, is_lost in () if "returned" in effects else argument.iter_sets(effects):
-                    self._replay_set(parameter, holder, names, is_lost=is_lost)
+                for change in () if "returned" in effects else argument.iter_sets(effects):
+                    self._replay_set(parameter, change)
 
-    def _replay_set(self, parameter: str, holder: object, names: list[str], *, is_lost: bool) -> None:
-        job_run, key = self._job_run, f"{self._step}:{parameter}.{names[0]}"
-        if self._is_concurrent or key in job_run.calls.shared.hashes:
-            shared = self._share_attribute(parameter, holder, names)
-            if is_lost:
-                job_run.calls.shared.expect_change(shared)
-        elif is_lost:
+    def _replay_set(self, parameter: str, change: Change) -> None:
+        shared = self._job_run.calls.shared
+        if self._is_concurrent or f"{self._step}:{parameter}.{change.names[0]}" in shared.hashes:
+            shared.expect(self._share_attribute(parameter, change), change)
+        elif change.is_lost:
             argument_checks.report_attributes(
-                job_run, self._step, parameter, self.objects[parameter], holder, names
+                self._job_run, self._step, parameter, self.objects[parameter], change.holder, change.names
             )
 
     def _apply(self, changes: Any) -> str | None:

@@ -1,0 +1,30 @@
+"""Sample the cells of NumPy's arrays, pandas's frames and openpyxl's workbooks, which keep them in no public attribute."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+# Other arrays may be lazy, so that reading one would run a computation or a request.
+_TABLES = {"ndarray": "numpy", "NDFrame": "pandas", "Workbook": "openpyxl", "Worksheet": "openpyxl"}
+
+
+def find_table_type(value: object) -> str | None:
+    bases = (cls for cls in type(value).__mro__ if cls.__name__ in _TABLES)
+    return next((cls.__name__ for cls in bases if cls.__module__.startswith(_TABLES[cls.__name__])), None)
+
+
+def sample_table(table: Any, size: int) -> list[object]:
+    """Return a table's shape and about ``size`` of its values, which only a change to the table can alter."""
+    match find_table_type(table):
+        case "ndarray":
+            return [*table.shape, *table.flat[:: table.size // size + 1].tolist()]
+        case "NDFrame":
+            cells = table.iloc[:: table.size // size + 1].to_numpy().ravel()
+            return [*table.shape, *table.axes[-1][:size], *cells[:size].tolist()]
+        case "Workbook":
+            return [one for sheet in table.worksheets for one in sample_table(sheet, size)]
+        case "Worksheet":  # Reading a cell creates it, with no value.
+            filled = (cell.value for cell in reversed(table._cells.values()) if cell.value is not None)
+            return [table.title, *islice(filled, size)]
+    return []  # A read-only or write-only sheet.
