@@ -278,7 +278,7 @@ class TagErasure:
     def _plan_cancelled(self) -> Iterator[Item]:
         """Yield an item for each job that would have finished as soon as it was cancelled."""
         for pk, item in self._cancelled.items():
-            if not (item.requested or item.undos):
+            if not (item.requested or item.has_cleanup):
                 self._erased.add(pk)
                 yield Item(result=Controlled(job_id=pk, state="cancelled"))
 

@@ -42,10 +42,15 @@ def get_parked_state(storage: Storage, job: Job) -> State:
 
 
 class Forecast:
-    """Stands in for ``control.run()``, and remembers the retries that later ones depend on."""
+    """Stands in for ``control.run()``, and remembers the changes that later ones depend on.
+
+    Attributes:
+        cancelled: The jobs that a person's cancellation would have ended at once.
+    """
 
     def __init__(self, storage: Storage, now: datetime) -> None:
         self._storage, self._now = storage, now
+        self.cancelled: set[int] = set()
         self._key_holders: dict[str, int] = {}
         self._members: dict[str, set[int]] = {}
 
@@ -60,6 +65,8 @@ class Forecast:
                 for pk in wanted.difference(retriable(members, wanted)):
                     wanted.remove(pk)
                     results[pk] = replace(results[pk], reason=CANCELLED_AGAIN)
+        if isinstance(action, Cancel) and not action.automatic:
+            self.cancelled.update(pk for pk, one in results.items() if one.done and not one.requested)
         return list(results.values())
 
     def _predict(self, action: Action, jobs: Sequence[Job]) -> dict[int, Controlled]:
@@ -101,7 +108,10 @@ class Forecast:
         last |= resolve_ids(self._storage, list(parents - jobs.keys()))
         members = [
             trees.Descendant(
-                job.id, last.get(job.parent_id or 0, job.parent_id or 0), get_first_id(job), job.state
+                job.id,
+                last.get(job.parent_id or 0, job.parent_id or 0),
+                get_first_id(job),
+                "cancelled" if job.id in self.cancelled else job.state,
             )
             for job in below
         ]

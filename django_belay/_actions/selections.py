@@ -19,16 +19,15 @@ from django_belay.contract.actions import (
     for_group,
 )
 from django_belay.contract.job import Job
-from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.records.cleanup import can_dismiss
-from django_belay.records.compensations import list_compensations
 from django_belay.records.unfreezing import is_frozen_by_handler
 from django_belay.storage.base import Controlled
-from django_belay.storage.base.reads import BATCH, read_outlines
+from django_belay.storage.base.reads import BATCH
 from django_belay.workflows._handle import find_doomed_dependents
 
 from . import relatives
+from .cancel_effects import CancelEffects
 from .forecast import Forecast
 from .risks import find_risks
 from .undone_work import find_retry_risks
@@ -65,6 +64,7 @@ class _Pass:
         client = storage_for_client()
         self.request, self.storage, self.now = request, client.storage, conf.clock().now()
         self.forecast = Forecast(self.storage, self.now) if is_plan else None
+        self.effects = self.forecast and CancelEffects(self.storage, self.forecast)
         self.is_deferred = not is_plan and client.session.is_in_callers_transaction()
         action = request.action.clean()
         if request.is_group and isinstance(action, Retry | Unfreeze):
@@ -99,14 +99,17 @@ class _Pass:
         if isinstance(action, Retry) and self.request.children:
             items = [*(one for item in allowed for one in self._retry_tree(action, item)), *items]
         else:
-            items += self._apply(action, allowed)
+            others = self._apply(action, allowed)
+            # A job that is skipped for its risk is cancelled all the same if it is in another job's tree.
+            reached = {item.job_id for item in others if item.done and isinstance(action, Cancel)}
+            items = [*(item for item in items if item.job_id not in reached), *others]
         if isinstance(action, Retry) and self.request.dependents:
             dependent_ids, plain = [row.id for row in find_dependents(items)], action.for_relatives()
             dependents = self._check(plain, dependent_ids, set(dependent_ids), is_selected=False)
             self._apply(plain, [item for item in dependents if item.done])
             items += dependents
-        if isinstance(action, Cancel) and self.forecast:
-            self._count_effects({item.job_id: item for item in items if item.done}, group)
+        if isinstance(action, Cancel) and self.effects:
+            self.effects.count(items, group)
         return items
 
     def _check(
@@ -184,14 +187,6 @@ class _Pass:
             self._apply(plain, [by_id[pk] for pk in generation if pk in by_id])
         self._apply(action, [root])
         return items
-
-    def _count_effects(self, cancelled: dict[int, Item], group: Container[int]) -> None:
-        for pk, steps in read_outlines(self.storage, cancelled):
-            cancelled[pk].undos = len(list_compensations(steps))
-        for found in relatives.read_batches(self.storage, cancelled):
-            for pk, child in relatives.read_children(self.storage, list(filter(None, found.values()))):
-                is_left = not (is_terminal(child.state) or child.id in cancelled or child.id in group)
-                cancelled[pk].children += is_left
 
 
 def _may_change(action: Action, job: Job) -> bool:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from django_belay.contract.actions import Action
@@ -92,8 +93,10 @@ class Item:
         risk: Why the job is skipped or, if it was chosen by its ID, what the person must be told.
         is_selected: False for a child, descendant or dependent that the request includes.
         is_deferred: Whether the action waits for the caller's transaction to commit.
-        undos: In the plan of a cancellation, the number of compensations that will run.
-        children: In the plan of a cancellation, the number of unfinished child jobs that it leaves running.
+        has_cleanup: In the plan of a cancellation, whether the job has compensations, and so gets a cleanup job.
+        effects: In the plan of a cancellation, numbers of compensations and of unfinished descendants. ``undos`` will run,
+            and ``stopped`` are cancelled first. ``possible_undos`` and ``possibly_stopped`` are the same, but only if
+            a running job stops before its end. The compensations wait for ``frozen``, and ``children`` continue.
     """
 
     result: Controlled
@@ -101,8 +104,8 @@ class Item:
     workflow_id: str | None = None
     is_selected: bool = True
     is_deferred: bool = False
-    undos: int = 0
-    children: int = 0
+    has_cleanup: bool = False
+    effects: Counter[str] = field(default_factory=Counter)
 
     @property
     def job_id(self) -> int:

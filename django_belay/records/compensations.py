@@ -194,6 +194,11 @@ def list_compensations(steps: Collection[Step]) -> list[Step]:
     ]
 
 
+def list_due(steps: Collection[Step]) -> list[Step]:
+    """Like ``list_compensations()``, but return none once they have started."""
+    return list_compensations(steps) if all(step.name != COMPENSATING for step in steps) else []
+
+
 def list_work_to_undo(steps: Collection[Step]) -> list[Step]:
     """Return the declarations that stand. A step may be unfinished, unless that is known to have had no effect."""
     recorded = get_recorded(steps)

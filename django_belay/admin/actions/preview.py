@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Final
 
-from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext, ngettext, ngettext_lazy
 
 from django_belay import _actions, conf
 from django_belay._actions import Item
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.formatting import HTML
 from django_belay.admin.payload import sanitize
 from django_belay.db import require_owner
@@ -22,6 +23,41 @@ from .forms import MAX_LISTED_NAMES, ActionForm
 from .repair import read_advice
 from .runs import ActionRun
 from .skips import SkippedJobs, add_skip
+
+_CANCEL_EFFECTS: Final = {
+    "stopped": ngettext_lazy(
+        "%(count)s unfinished child job will be cancelled too, before its parent’s work is undone.",
+        "%(count)s unfinished child jobs will be cancelled too, before their parent’s work is undone.",
+        "count",
+    ),
+    "undos": ngettext_lazy(
+        "%(count)s compensation will run, to undo completed work.",
+        "%(count)s compensations will run, to undo completed work.",
+        "count",
+    ),
+    "possible_undos": ngettext_lazy(
+        "%(count)s compensation may run if a running job stops early. A job that is in its last step succeeds, and "
+        "keeps its work.",
+        "Up to %(count)s compensations may run if running jobs stop early. A job that is in its last step succeeds, "
+        "and keeps its work.",
+        "count",
+    ),
+    "possibly_stopped": ngettext_lazy(
+        "%(count)s unfinished child job will be cancelled if its running parent stops early.",
+        "%(count)s unfinished child jobs will be cancelled if their running parent stops early.",
+        "count",
+    ),
+    "frozen": ngettext_lazy(
+        "%(count)s child job is frozen. Its parent’s compensations wait until you cancel or unfreeze it.",
+        "%(count)s child jobs are frozen. Their parent’s compensations wait until you cancel or unfreeze them.",
+        "count",
+    ),
+    "children": ngettext_lazy(
+        "%(count)s unfinished child job will continue. To stop it too, choose “Cancel with descendants”.",
+        "%(count)s unfinished child jobs will continue. To stop them too, choose “Cancel with descendants”.",
+        "count",
+    ),
+}
 
 
 class Preview:
@@ -161,18 +197,10 @@ class Preview:
                 "The selected jobs have %(count)s unfinished descendants.",
                 count,
             ) % {"count": format_number(count)}
-        if count := sum(item.undos for item in changed):
-            yield ngettext(
-                "%(count)s compensation will run, to undo completed work.",
-                "%(count)s compensations will run, to undo completed work.",
-                count,
-            ) % {"count": format_number(count)}
-        if count := sum(item.children for item in changed):
-            yield ngettext(
-                "%(count)s unfinished child job will continue. To stop it too, choose “Cancel with descendants”.",
-                "%(count)s unfinished child jobs will continue. To stop them too, choose “Cancel with descendants”.",
-                count,
-            ) % {"count": format_number(count)}
+        effects = sum((item.effects for item in changed), Counter[str]())
+        for name, text in _CANCEL_EFFECTS.items():
+            if effects[name]:
+                yield text % {"count": DisplayCount(effects[name])}
 
 
 def _describe_added(count: int) -> str:

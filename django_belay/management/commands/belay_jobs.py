@@ -296,7 +296,7 @@ class Command(PrintingCommand):
         written = [
             result.item for result in self.write_results("jobs", results, name, is_plan=options["dry_run"])
         ]
-        effects = describe_effects(sum(one.undos for one in written), sum(one.children for one in written))
+        effects = describe_effects(written)
         if effects and self.format == "text":
             self.stdout.write(f"In total, this {effects}.")
         if isinstance(action, Erase) and not written:

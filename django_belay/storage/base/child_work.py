@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import spawn_key_prefix
+from django_belay.contract.state import is_terminal
 from django_belay.exceptions import StorageError, Unavailable
-from django_belay.records.child_work import ChildWork, Spawn, list_awaited_spawns, list_spawns
+from django_belay.records.child_work import (
+    ChildWork,
+    Spawn,
+    is_cancelled_with_parent,
+    list_awaited_spawns,
+    list_spawns,
+)
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.replacement import FORKED, find_original_id
 from django_belay.storage.base import JobFilter
@@ -75,7 +82,31 @@ def iter_histories(
             pending += (link.id for link in _iter_later_links(storage, parent_id, set(ids)))
 
 
-def list_awaited(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[Job]:
+def sort_awaited(
+    storage: Storage, job_id: int, steps: Sequence[Step], *, cancelled: Container[int] = ()
+) -> tuple[list[Job], list[Job]]:
+    """Return the awaited children that a cleanup stops with their descendants, and those that were aborted on their own.
+
+    One of the latter may have left a child of its own that it was waiting for, so those count too. A plan passes the
+    jobs that it would have ``cancelled`` by then.
+    """
+    roots, aborted, pending = list[Job](), list[Job](), [(job_id, steps)]
+    for parent_id, history in pending:
+        ids = []
+        for child in _list_awaited(storage, parent_id, history):
+            is_root = (
+                not is_terminal(child.state) or child.cancel_requested or is_cancelled_with_parent(child)
+            )
+            if is_root and child.id not in cancelled:
+                roots.append(child)
+            elif child.state != "succeeded" and child.started_at:
+                aborted.append(child)
+                ids.append(child.id)
+        pending += read_outlines(storage, ids)
+    return roots, aborted
+
+
+def _list_awaited(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[Job]:
     """Return the last link of each child that a job has waited for. Those that a fork has kept are not its own."""
     names = list_awaited_spawns(steps)
     spawns = [spawn for spawn in list_spawns(steps) if spawn.name in names] if names else []

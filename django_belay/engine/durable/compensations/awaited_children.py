@@ -23,7 +23,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Park
-from django_belay.records.child_work import SPARED, describe_obstacles, is_cancelled_with_parent, list_spawns
+from django_belay.records.child_work import SPARED, describe_obstacles, list_spawns
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
@@ -31,7 +31,7 @@ from django_belay.records.missed_undos import describe_missed_undos
 from django_belay.records.reserved import STOPPED
 from django_belay.records.succession import may_be_replaced
 from django_belay.storage.base import Storage, trees, writes
-from django_belay.storage.base.child_work import iter_descendants, list_awaited
+from django_belay.storage.base.child_work import iter_descendants, sort_awaited
 from django_belay.storage.base.reads import read_jobs, read_outlines
 
 #: How often to look again at a job that may end without a signal, and at one that needs a person.
@@ -80,7 +80,7 @@ def _find_unfrozen(job_run: DurableRun, now: datetime) -> list[Job]:
 def _find_obstacles(job_run: DurableRun, job: Job, steps: Sequence[Step], now: datetime) -> list[Job]:
     """Cancel what can be cancelled. Return the jobs that have not stopped, or else their unsettled cleanup jobs."""
     storage = job_run.services.storage
-    roots, aborted = _sort_awaited(storage, job.id, steps)
+    roots, aborted = sort_awaited(storage, job.id, steps)
     unfinished = _cancel(job_run, job, roots, now)
     stopping = read_jobs(storage, unfinished)
     roots = read_jobs(storage, [root.id for root in roots])
@@ -90,24 +90,6 @@ def _find_obstacles(job_run: DurableRun, job: Job, steps: Sequence[Step], now: d
     key = get_serial_key(job.meta)
     cleanups = [one for one in cleanups if key is None or key != get_serial_key(one.meta)]
     return [*(one for one in stopping if not is_terminal(one.state)), *cleanups]
-
-
-def _sort_awaited(storage: Storage, job_id: int, steps: Sequence[Step]) -> tuple[list[Job], list[Job]]:
-    """Return the awaited children to stop with their descendants, and those that were aborted on their own.
-
-    One of the latter may have left a child of its own that it was waiting for, so those count too.
-    """
-    roots, aborted, pending = list[Job](), list[Job](), [(job_id, steps)]
-    for parent_id, history in pending:
-        ids = []
-        for child in list_awaited(storage, parent_id, history):
-            if not is_terminal(child.state) or child.cancel_requested or is_cancelled_with_parent(child):
-                roots.append(child)
-            elif child.state != "succeeded" and child.started_at:
-                aborted.append(child)
-                ids.append(child.id)
-        pending += read_outlines(storage, ids)
-    return roots, aborted
 
 
 def _cancel(job_run: DurableRun, job: Job, roots: Sequence[Job], now: datetime) -> list[int]:

@@ -30,7 +30,7 @@ from django_belay.exceptions import Cancel, ConfigurationError, Snooze
 from django_belay.inputs import InputCodec
 from django_belay.records.child_work import list_spawns
 from django_belay.records.cleanup import COMPENSATING, RETRIED_REASON, Cancellation
-from django_belay.records.compensations import get_declared_schema, get_recorded, list_compensations
+from django_belay.records.compensations import get_declared_schema, get_recorded, list_due
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.run_rules import read_rules
 from django_belay.records.step_history import read_value
@@ -125,7 +125,7 @@ def _take_over(job_run: DurableRun) -> tuple[list[Step], Sequence[Step]]:
         raise Cancel(RETRIED_REASON)
     settle(job_run.services, job, now)
     steps = storage.get_steps(job.id)
-    due = list_compensations(steps) if all(step.name != COMPENSATING for step in steps) else []
+    due = list_due(steps)
     if due:  # If a budget stops the first one, the job can still be retried with a higher limit.
         job_run.steps.check_cost(_find_cost(due[0]))
     if due and list_spawns(steps):
