@@ -14,7 +14,7 @@ from django_belay._api.formatting import format_number
 from django_belay._api.privacy import mask_keys
 from django_belay._api.timezones import to_utc
 from django_belay.contract.actions import Retry
-from django_belay.contract.error_entry import IN_HANDLER
+from django_belay.contract.error_entry import IN_HANDLER, OUT_OF_TIME
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL, DIFFERENCE
 from django_belay.contract.state import STATES
@@ -385,7 +385,9 @@ class StatusSummary:
         yield self.style.format(text, when=self._when(self.job.finished_at), count=self.job.attempt)
         throttled = count_throttled_attempts(self.job)
         has_attempts_left = self.job.attempt < self.job.max_attempts and not find_extension(self.job.kind)
-        if has_attempts_left and "type" in get_last_error(self.job):
+        if OUT_OF_TIME in get_last_error(self.job):
+            yield _("The period of retry_for left no time for another attempt.")
+        elif has_attempts_left and "type" in get_last_error(self.job):
             yield _("The job had attempts left, but this error was final.")
         elif throttled and self.job.attempt >= self.job.max_attempts:
             text = _(

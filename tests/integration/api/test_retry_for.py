@@ -134,6 +134,7 @@ def test_job_is_retried_for_the_period_and_then_fails(service, form, settings):
 def test_period_outlasts_the_list_of_errors(service):
     handle = run(lambda: service(), retry_for="1h", backoff=[60])
     assert (handle.state, service.minutes) == ("failed", list(range(61)))
+    assert "retry_for left no time" in accidents.belay_jobs("show", handle.id)
 
 
 @pytest.mark.parametrize("options", [{"give_up_on": ConnectionError}, {"retry_on": KeyError}])
