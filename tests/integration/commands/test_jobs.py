@@ -151,7 +151,8 @@ def pipe(monkeypatch):
     ("text", "arguments", "frozen"),
     [
         ("{0}\n{1}\n", "-", [0, 1]),
-        ("\ufeff{0}\r\n\r\n{0}, #{2}", "-", [0, 2]),
+        ('\ufeff{0}\r\n\r\n"{0}"\r\n#{2}', "-", [0, 2]),
+        ("{0} {2}\n", "-", [0, 2]),
         ("{0}\n", "- {2} -", [0, 2]),
         ("{0}\n{1}\n", "- --limit 1", [0]),
         ("{0}\n", "- --dry-run", []),
@@ -191,6 +192,7 @@ def test_empty_standard_input_selects_nothing(pipe, action):
         (b"", ["-", "--queue", "default"], "not both"),
         (b"No jobs.", ["-"], "Invalid job ID in standard input"),
         (b"\xff\x00", ["-"], "Invalid job ID in standard input"),
+        (b"17\t1", ["-"], "may have columns"),
         (b"1,234,567", ["-"], "one job ID or several"),
         (b"", ["-", "1,234,567"], "one job ID or several"),
         pytest.param(b" " * 2**24, ["-"], "too large", id="large"),

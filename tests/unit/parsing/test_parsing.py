@@ -13,7 +13,7 @@ import pytest
 
 from django_belay import parsing as p
 from django_belay.contract.state import STATES
-from django_belay.parsing.ids import parse_ids
+from django_belay.parsing.ids import parse_id_file, parse_ids
 
 NOW = datetime(2026, 6, 30, 23, tzinfo=UTC)  # July 1 in Berlin.
 MINUTE = timedelta(minutes=1)
@@ -32,8 +32,8 @@ ACCEPTED: list[tuple[Callable[[str], Any], list[str], Any]] = [
     (p.parse_integer, ["1000", "+1000", "1,000", "1_000", "1 000", "1000.0", "1e3"], 1000),
     (p.parse_integer, ["-3"], -3),
     (p.parse_id, ["42", "#42"], 42),
-    (parse_ids, ["1,2,3", "1, 2, 3,", "#1 #2\r\n3", "1,2,3,1"], [1, 2, 3]),
-    (parse_ids, ["1, 234, 567", "#1,#234,#567", "#1 #234 #567", "1\n234\n567", "1\t234\t567"], [1, 234, 567]),
+    (parse_ids, ["1,2,3", "1, 2, 3,", "#1\n#2\r\n3", "1,2,3,1"], [1, 2, 3]),
+    (parse_ids, ["1, 234, 567", "#1,#234,#567", "#1 #234 #567", "1\n234\n567"], [1, 234, 567]),
     (parse_ids, ["998,999,1000", "998 999 1000", "998.0 999.0 1000.0"], [998, 999, 1000]),
     (p.parse_number, ["1234.5", "1,234.50"], Decimal("1234.5")),
     (p.parse_money, ["1.5", "$1.50", "$ 1.50", "1.50 usd", "US$1.5"], Decimal("1.50")),
@@ -153,3 +153,33 @@ def test_json_in_a_legacy_encoding_is_rejected() -> None:
 @pytest.mark.parametrize(("name", "expected"), [("mial", "mail"), ("MAIL", "mail"), ("reports", None)])
 def test_suggestion(name: str, expected: str | None) -> None:
     assert p.suggest(name, ["default", "mail"]) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "17\n1\n", "  17\n   1\n\n", "17,\n,\n1,\n", "17\t\n1\t\n", '"17"\r\n"1"\r\n', "'17'\n'#1'", "17 1\n",
+        "17 1 ", "17, 1", '"17" "1"\n', "\n#17 #1\n\n",
+    ],
+)  # fmt: skip
+def test_file_has_one_id_on_each_line_or_a_single_line(text: str) -> None:
+    assert parse_id_file(text) == parse_id_file(text.encode("utf-8-sig")) == [17, 1]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "17\t1\n", "17,1\n", '"17","1"\n', ",1\n", "17  1\n", "      1 17\n", "     1\t17\n", "1. 17\n",
+        "17 1\n18 2\n", "17, 1\n18, 2\n", "17\n18 2\n", "17 17\n18 18\n", "17\x1f1\n",
+    ],
+)  # fmt: skip
+def test_columns_are_not_read_as_ids(text: str) -> None:
+    with pytest.raises(p.ParseError, match=r"Line \d may have columns"):
+        parse_id_file(text)
+
+
+@pytest.mark.parametrize("text", ["17\t1", "17 1\n18 2", "17|1", "17;1", "1) 17", '"1""7"', '"17', '"1,234"'])
+def test_other_text_is_refused_in_a_file_and_as_an_argument(text: str) -> None:
+    for parse in (parse_ids, parse_id_file):
+        with pytest.raises(p.ParseError):
+            parse(text)
