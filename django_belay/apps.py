@@ -11,7 +11,7 @@ from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.signals import request_started
 from django.db.models.signals import post_migrate, pre_migrate
-from django.utils.module_loading import autodiscover_modules, import_string
+from django.utils.module_loading import import_string
 from django.utils.translation import gettext_lazy as _
 
 from django_belay._compat.django import prepend_router
@@ -85,11 +85,11 @@ def _discover_jobs() -> None:
     registry.discover = None
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if config.autodiscover:
-        autodiscover_modules(config.autodiscover)
+        discovery.import_jobs_modules(config.autodiscover)
     if _has_tasks():
         # Workers only run tasks that @task has defined. They never import a path stored in a job.
         registry.adopt_task = _adopt_task
-        autodiscover_modules("tasks")
+        discovery.import_all_tasks_modules()
     if config.autodiscover_tasks:
         discovery.import_tasks_modules()
 

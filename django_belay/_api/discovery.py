@@ -10,18 +10,19 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 
-from django.apps import apps
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.checks import run_checks
 from django.template import engines
-from django.utils.module_loading import import_string
+from django.utils.module_loading import import_string, module_has_submodule
 
 from django_belay import conf
 from django_belay.engine.telemetry import worker_log
 from django_belay.registry import JobDefinition, registry
 
-#: The exception raised by each ``tasks`` module that could not be imported.
-import_errors: dict[str, Exception] = {}
+#: The exception raised by each module that could not be imported. The system checks report it, so that an unused
+#: module cannot prevent the project from starting.
+import_errors: dict[str, BaseException] = {}
 _startup_modules: set[str] = set()
 
 _DECORATORS = ("django_belay.job", "django_belay.jobs.job")
@@ -38,20 +39,57 @@ def _record(definition: JobDefinition) -> None:
         _startup_modules.add(definition.function.__module__)
 
 
+def import_jobs_modules(name: str) -> None:
+    """Import each app's module with this name. An error is raised, unless it is in a library that has no jobs."""
+    for app in _list_apps_with(name):
+        try:
+            import_module(f"{app.name}.{name}")
+        except (Exception, SystemExit) as error:
+            modules = _modules(app.name, Path(app.path))
+            if not _is_library(app) or any(_defines_jobs(file) for _, file in modules):
+                raise
+            import_errors[f"{app.name}.{name}"] = error
+
+
+def import_all_tasks_modules() -> None:
+    """Import each app's ``tasks`` module, for ``django.tasks``."""
+    for app in _list_apps_with("tasks"):
+        _try_import(f"{app.name}.tasks")
+
+
 def import_tasks_modules() -> None:
     """Import each app's ``tasks`` module or package if it uses ``@job``.
 
-    Other ``tasks`` modules belong to other queues, which may not even be installed. An import error
-    is left to the system checks, so that an unused module cannot prevent the project from starting.
+    Other ``tasks`` modules belong to other queues, which may not even be installed.
     """
     for app in apps.get_app_configs():
         name, path = f"{app.name}.tasks", Path(app.path, "tasks")
         for module, file in [(name, path.with_suffix(".py")), *_modules(name, path)]:
             if module not in sys.modules and _defines_jobs(file):
-                try:
-                    import_module(module)
-                except Exception as error:
-                    import_errors[module] = error
+                _try_import(module)
+
+
+def _list_apps_with(name: str) -> list[AppConfig]:
+    return [app for app in apps.get_app_configs() if module_has_submodule(app.module, name)]
+
+
+def _is_library(app: AppConfig) -> bool:
+    return not {"site-packages", "dist-packages"}.isdisjoint(Path(app.path).parts)
+
+
+def _try_import(module: str) -> None:
+    if module not in import_errors:
+        try:
+            import_module(module)
+        except (Exception, SystemExit) as error:
+            import_errors[module] = error
+
+
+def log_import_errors() -> None:
+    """Report the modules that were skipped. A worker doesn't run the check that lists them."""
+    for module, error in import_errors.items():
+        if module not in sys.modules:
+            worker_log.warning("Could not load %s, which may define jobs.", module, exc_info=error)
 
 
 def imports_request_code() -> bool:
@@ -98,9 +136,8 @@ def find_undiscovered() -> list[str]:
     )
     undiscovered = {definition.function.__module__ for definition in jobs} - _startup_modules
     for app in apps.get_app_configs():
-        path = Path(app.path)
-        if app.name != "django_belay" and {"site-packages", "dist-packages"}.isdisjoint(path.parts):
-            modules = _modules(app.name, path)
+        if app.name != "django_belay" and not _is_library(app):
+            modules = _modules(app.name, Path(app.path))
             undiscovered.update(
                 name for name, file in modules if name not in sys.modules and _defines_jobs(file)
             )

@@ -169,7 +169,7 @@ def _check_undiscovered(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     for module in discovery.find_undiscovered():
         if (error := discovery.import_errors.get(module)) is not None:
             reason = mask_secrets(f"importing it at startup raised {type(error).__name__}: {error}")
-            hint = "Fix the error, or delete the module if it is unused."
+            hint = "Fix the error. If you use nothing in this module, you can ignore this warning."
         elif module in loaded_by_worker:
             continue
         else:

@@ -186,6 +186,32 @@ def test_jobs_that_workers_do_not_import_are_reported(stock):
     assert set(reported()) == {*reasons, "config.views", "shop.tasks", "package.tasks.mail"}
 
 
+def test_library_that_cannot_be_imported_stops_nothing(stock):
+    pytest.importorskip("django.tasks")
+    stock.write("site-packages/library/__init__.py")
+    stock.write("site-packages/library/jobs.py", "import missing_queue")
+    stock.write("site-packages/library/tasks.py", "raise SystemExit('needs a broker')")
+    stock.write("later/tasks.py", "from django.tasks import task\n@task\ndef double(n): return 2 * n")
+    settings = (stock.path / "config/settings.py").read_text()
+    settings += 'import sys; sys.path.append(str(BASE_DIR / "site-packages"))\n'
+    settings += 'INSTALLED_APPS += ["library", "later"]\n'
+    settings += 'TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}\n'
+    stock.write("config/settings.py", settings)
+    report = stock.manage("migrate").stderr
+    stock.manage("shell", "-c", "from later.tasks import double; double.enqueue(21)")
+    assert "Could not load library.tasks" in stock.manage("belay_worker", "--until-empty").stderr
+    assert [job["result"] for job in stock.jobs()] == [42]
+    assert "library.jobs: importing it at startup raised ModuleNotFoundError" in report
+    assert "library.tasks: importing it at startup raised SystemExit: needs a broker" in report
+
+    # An app that has jobs, or that is the project's own, must not be deployed without its jobs module.
+    stock.write("site-packages/library/mail.py", ADD)
+    assert "Traceback" in stock.manage("check", check=False).stderr
+    stock.write("site-packages/library/mail.py")
+    stock.write("later/jobs.py", "import misspelled")
+    assert "Traceback" in stock.manage("check", check=False).stderr
+
+
 def test_enqueue_starts_the_journal_owner_with_django_configurations(stock):
     manage = (stock.path / "manage.py").read_text()
     stock.write("manage.py", manage.replace("django.core.management", "configurations.management"))

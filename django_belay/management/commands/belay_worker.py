@@ -109,6 +109,7 @@ class Command(arguments.ParsingCommand):
                 raise CommandError('--rerun-command needs a script or a module, not "python -c".')
             program.is_repeated = True
         discovery.import_request_code()  # The checks need the jobs too.
+        discovery.log_import_errors()
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **flags: Any) -> None:
