@@ -6,6 +6,7 @@ import subprocess
 import sys
 from datetime import datetime, timedelta
 
+import celery
 import django
 import pytest
 
@@ -159,6 +160,58 @@ def test_only_acks_late_tasks_rerun_after_a_crash_and_they_keep_their_steps(proj
         """,
     )
     assert output.split() == ["5", "FAILURE", "SUCCESS"]
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="needs retry_on_worker_lost")
+@both_storages
+def test_retry_on_worker_lost_counts_as_a_retry(project):
+    tasks = """
+        import os, signal, sys
+        from celery import Task
+        from django_belay import step
+
+        class Noted(Task):
+            retry_on_worker_lost, max_retries, default_retry_delay = True, 1, 0
+
+            def on_retry(self, error, task_id, *_):
+                note(f"{task_id} on_retry {type(error).__name__}")
+
+        @signals.task_retry.connect
+        def note_retry(request, **_):
+            note(f"{request.id} task_retry")
+
+        @step
+        def charge(task_id: str) -> None:
+            note(f"{task_id} charged")
+
+        def work(self, crashes, status=None):
+            charge(self.request.id)
+            note(f"{self.request.id} {self.request.retries}")
+            if self.request.retries < crashes:
+                os.kill(os.getpid(), signal.SIGKILL) if status is None else sys.exit(status)
+
+        plain = app.task(name="plain", bind=True, base=Noted)(work)
+        late = app.task(name="late", bind=True, base=Noted, acks_late=True, reject_on_worker_lost=True)(work)
+        slow = app.task(name="slow", bind=True, base=Noted, default_retry_delay=3600)(work)
+    """
+    create(project, tasks, QUEUES={"celery": 2}, BACKOFF=[0])
+    calls = {"once": ("plain", 1), "always": ("plain", 9), "late": ("late", 9), "exit": ("plain", 9, 0)}
+    sends = {**calls, "slow": ("slow", 1)}
+    call(project, f"for pk, (name, *args) in {sends}.items(): app.tasks[name].apply_async(args, task_id=pk)")
+    project.start_worker()
+    expected = [
+        ("plain", "succeeded", 2),
+        ("plain", "failed", 3),
+        ("late", "failed", 3),
+        ("plain", "failed", 1),
+    ]
+    project.until(lambda: summary(project)[:4] == expected and "slow task_retry" in project.notes())
+    events = ["charged", "0", "on_retry WorkerLostError", "task_retry", "1"]
+    for task_id in sends:
+        notes = [note.partition(" ")[2] for note in project.notes() if note.startswith(task_id)]
+        assert notes == (events if task_id in calls else events[:-1])
+    states = call(project, f"print(*(AsyncResult(pk).state for pk in {list(sends)}))")
+    assert states == "SUCCESS FAILURE FAILURE FAILURE RETRY"
 
 
 def test_rerun_does_not_repeat_the_rest_of_a_chain(project):

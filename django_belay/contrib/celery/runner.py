@@ -11,7 +11,7 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
-from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, Retry, TimeLimitExceeded, WorkerLostError
 
 from django_belay import conf
 from django_belay._api.outcome_signals import task_listeners
@@ -37,11 +37,11 @@ from django_belay.engine.contexts.sync_context import JobContext, get_job_run
 from django_belay.engine.durable.short_calls.foreign_tasks import record_restart
 from django_belay.engine.endings.exits import is_successful_exit
 from django_belay.engine.endings.outcomes import EXITED, set_expected, set_retry_time
+from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Park, Snooze
 from django_belay.records.crashes import TIMEOUT, is_crash
 from django_belay.records.tags import get_tags
 
-# The types of stored errors.
 #: The minimum delay of a task that is requeued or moved to another queue.
 REQUEUE_DELAY = timedelta(seconds=1)
 
@@ -155,7 +155,7 @@ class TaskRunner:
                 has_results = not isinstance(task.backend, DisabledBackend)
                 if has_results and task.backend.get_state(message.task_id) == states.SUCCESS:
                     return  # Only the ack was lost.
-                self._report_failure(request, lost)
+                self._retry_or_fail(request, lost)
         elif is_expired:
             self._cancel(request, "expired")
         if not self._record_start():
@@ -169,7 +169,7 @@ class TaskRunner:
             state, error = states.REVOKED, None
         except SystemExit as system_exit:
             if is_successful_exit(system_exit):  # Celery also reports an exit as a lost worker.
-                self._report_failure(request, WorkerLostError(EXITED))
+                self._retry_or_fail(request, WorkerLostError(EXITED))
             raise
         except (BudgetStop, Cancel, Fail, Park, Snooze) as stop:  # Raised by a step, a wait or an approval.
             self._record("waiting" if isinstance(stop, Park | Snooze) else "finished")
@@ -185,7 +185,9 @@ class TaskRunner:
             retry_at = message.get_time("eta", self._task.app) or self._now()
             if self._task.name == CHORD_UNLOCK and request["kwargs"].get("max_retries") is None:
                 raise Snooze(retry_at)  # It is waiting for its chord, which is not an error.
-            self._retry(message, options, retry_at, (error.exc or error) if state == states.RETRY else error)
+            self._retry(
+                message, options, retry_at, (error.exc or error) if isinstance(error, Retry) else error
+            )
         if state in (states.SUCCESS, states.IGNORED):
             return
         if state == states.REJECTED and not (error.requeue and self._task.acks_late):
@@ -218,20 +220,50 @@ class TaskRunner:
         return job.errors[-1] if job.errors and job.attempt > event["attempt"] else {}
 
     def _find_lost_error(self, entry: JSON) -> Any:
-        """Return the error that an unfinished run ended with, or ``None`` if the task should run again."""
+        """Return the error that an unfinished run ended with, or ``None`` if its message is delivered again."""
         task, job = self._task, self._context.job
         if entry.get("type") == TIMEOUT:
             return TimeLimitExceeded(get_time_limits(task, job)[0])
         reruns = get_settings().rerun
         if reruns is None:
             has_worker_stopped = "type" not in entry  # Otherwise only the task's own process has exited.
-            reruns = getattr(task, "retry_on_worker_lost", False) or (
-                task.acks_late and (has_worker_stopped or task.reject_on_worker_lost)
-            )
+            is_rejected = task.reject_on_worker_lost and not self._retries_lost_runs()
+            reruns = task.acks_late and (has_worker_stopped or is_rejected)
         if reruns and job.attempt < job.max_attempts:
             return None
         reason = entry["error"] if "type" in entry else "The worker stopped while the task was running."
         return WorkerLostError(reason)
+
+    def _retries_lost_runs(self) -> bool:
+        """Return whether Celery 5.7's ``retry_on_worker_lost`` applies. The ``RERUN`` setting overrides it."""
+        return get_settings().rerun is None and bool(getattr(self._task, "retry_on_worker_lost", False))
+
+    def _retry_or_fail(self, request: dict[str, Any], error: Exception) -> None:
+        """Treat a run that has not finished as the main process of a Celery worker does. This always raises."""
+        task, job, context = self._task, self._context.job, Context(request)
+        has_retries = task.max_retries is None or self._run.retries < task.max_retries
+        is_lost = isinstance(error, WorkerLostError)
+        if not (is_lost and self._retries_lost_runs() and has_retries and job.attempt < job.max_attempts):
+            self._report_failure(request, error)
+        delay, retries = task.default_retry_delay, self._run.retries + 1
+        with recorded_sends.unrecorded():
+            task.signature_from_request(context, countdown=delay, retries=retries).apply_async()
+        try:
+            raise error
+        except WorkerLostError:
+            info = ExceptionInfo()
+        task.request_stack.push(context)
+        try:
+            if stores_errors(task, request):
+                task.backend.mark_as_retry(context.id, error, info.traceback, request=context)
+            task.on_retry(error, context.id, context.args, context.kwargs, info)
+            reason = Retry(exc=error, when=delay)
+            signals.task_retry.send(sender=task, request=context, reason=reason, einfo=info)
+        except Exception:  # The retry has been sent.
+            worker_log.exception("Could not report the retry of task %s.", task.name)
+        finally:
+            task.request_stack.pop()
+        self._finish(request, states.RETRY, None)  # The lost run has used an attempt, so this one uses none.
 
     def _report_failure(self, request: dict[str, Any], error: Exception) -> NoReturn:
         """Fail a task outside its tracer, as the main process of a Celery worker does."""
