@@ -154,6 +154,7 @@ def insert_many(
     jobs = [replace(job, caller_id=caller.row.id) if job.unique_mode == "incomplete" else job for job in jobs]
     insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     call = caller.begin_enqueue(jobs, jobs[0].workflow_id if is_random_id else None)
+    jobs = [add_enqueuer(job, caller.row.id) for job in jobs]
     if call is not None and call.is_recorded:
         return _replay_enqueue(call, insert, jobs)
     check(jobs, conf.get())
@@ -218,11 +219,7 @@ def _insert_with_keys(
 ) -> Insertion:
     """Give the rows keys, so that the run after a crash finds them instead of inserting them again."""
     found = {} if call.is_first_run else dict(_find_replacing_calls(jobs, prefix))
-    rows = {
-        index: _add_key(job, f"{prefix}{index}", call.job_id)
-        for index, job in enumerate(jobs)
-        if index not in found
-    }
+    rows = {index: _add_key(job, f"{prefix}{index}") for index, job in enumerate(jobs) if index not in found}
     insertion = insert(list(rows.values()))
     if insertion.deferred and not found:  # The results of debounced calls change at the commit.
         return insertion
@@ -231,10 +228,10 @@ def _insert_with_keys(
     return Insertion([found[index] for index in range(len(jobs))])
 
 
-def _add_key(job: NewJob, key: str, enqueuer_id: int) -> NewJob:
+def _add_key(job: NewJob, key: str) -> NewJob:
     if job.unique_key:
         return name_call(job, key) if is_replacing(job) else job
-    return replace(job, unique_key=key, unique_mode="always", meta=add_enqueuer(job.meta, enqueuer_id))
+    return replace(job, unique_key=key, unique_mode="always")
 
 
 def _find_replacing_calls(jobs: Sequence[NewJob], prefix: str) -> Iterator[tuple[int, Inserted]]:

@@ -32,6 +32,7 @@ from django_belay.records.encrypted_data import decrypt_value
 from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
+from django_belay.records.retention import add_enqueuer
 from django_belay.storage.base.continuations import find_job
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
@@ -190,6 +191,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if sender is None or not sender.accepts_calls:
         return _send(to, payload, key)
     job = sender.row
+    to = add_enqueuer(to, job.id) if isinstance(to, NewJob) else to
     target = (to.unique_key or "") if isinstance(to, NewJob) else to()
     addresses = list(map(str, list_versions(target))) if isinstance(target, str) else [target]
 

@@ -20,6 +20,11 @@ def read_source_id(unique_key: str | None) -> int | None:
     return int(match[1]) if match else None
 
 
+def read_failed_id(unique_key: str) -> int | None:
+    """Return the ID of the job that the key of an ``on_failure`` job names."""
+    return read_source_id(unique_key) if unique_key.startswith(ON_FAILURE_KEY) else None
+
+
 def find_source_id(job: Job) -> int | None:
     """Return the ID of the job whose data a job was given."""
     return read_source_id(job.unique_key) or find_original_id(job.meta)

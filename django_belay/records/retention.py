@@ -22,11 +22,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.records.reserved import CLEANUP, RETENTION_KEY
 
@@ -62,10 +62,12 @@ def get_stored_period(meta: JSON, state: State) -> str:
     return text if text and _STORED_PERIOD.fullmatch(text) else ""
 
 
-def add_enqueuer(meta: dict[str, JSON], job_id: int) -> dict[str, JSON]:
-    """Return a new job's ``meta`` with the ID of the job that enqueues it, if it has stored periods."""
-    periods = _get_stored(meta)
-    return {**meta, RETENTION_KEY: {**periods, ENQUEUER: job_id}} if periods else meta
+def add_enqueuer(job: NewJob, enqueuer_id: int | None) -> NewJob:
+    """Return a new job with the ID of the job that enqueues it, if it has stored periods."""
+    periods = _get_stored(job.meta)
+    if not periods or enqueuer_id is None:
+        return job
+    return replace(job, meta={**job.meta, RETENTION_KEY: {**periods, ENQUEUER: enqueuer_id}})
 
 
 def get_enqueuer_id(meta: JSON) -> int | None:
@@ -197,8 +199,22 @@ class ExpiredJob(Protocol):
         """Whether its parent's compensations have started, and the parent is not a problem."""
 
     @property
-    def may_be_enqueued_again(self) -> bool:
+    def has_open_enqueuer(self) -> bool:
         """Whether its stored periods name the job that enqueued it, and that job exists and has not succeeded."""
+
+    @property
+    def is_handler_due(self) -> bool:
+        """Whether a signal says that a sweeper may still enqueue its ``on_failure`` job. See ``endings/on_failure.py``.
+
+        That is its mark in ``OVERDUE_SCOPE``, or its record in ``ON_FAILURE_SCOPE`` by a sweeper without its kind.
+        """
+
+    @property
+    def has_unfinished_handler(self) -> bool: ...
+
+    @property
+    def has_retriable_handler(self) -> bool:
+        """Whether one of its ``on_failure`` jobs has failed or been cancelled."""
 
     @property
     def has_unfinished_workflow(self) -> bool: ...
@@ -245,12 +261,12 @@ def is_needed(job: ExpiredJob, policy: RetentionPolicy, *, now: datetime) -> boo
             return True
     elif _is_needed_by_parent(job):
         return True
-    if _is_needed_by_workflow(job):
+    if _is_needed_by_workflow(job) or _is_needed_by_handler(job):
         return True
 
-    # After a crash, only the job's key tells its enqueuer that it exists. A short option must not free that key.
+    # Its enqueuer may read its result, and finds it by its key after a crash. A short option must not prevent that.
     period = policy.get_period(job.state)
-    if (period is None or job.finished_at > now - period) and job.may_be_enqueued_again:
+    if (period is None or job.finished_at > now - period) and job.has_open_enqueuer:
         return True
 
     # Deleting the job would free its unique key early.
@@ -270,6 +286,13 @@ def _is_needed_by_parent(job: ExpiredJob) -> bool:
         return True
     # An undone parent is kept for such children, so they must go first.
     return job.has_retriable_parent and (job.state == "succeeded" or not job.has_undone_parent)
+
+
+def _is_needed_by_handler(job: ExpiredJob) -> bool:
+    """An ``on_failure`` job gets only the job's ID, and reads the rest. It need not be retried once the job succeeds."""
+    if job.has_unfinished_handler:
+        return True
+    return job.state != "succeeded" and (job.is_handler_due or job.has_retriable_handler)
 
 
 def _is_needed_by_workflow(job: ExpiredJob) -> bool:

@@ -701,7 +701,7 @@ PROTECTIONS: Final = (
     Protection(
         "retention: an enqueue is not repeated",
         "records/retention.py",
-        "and job.may_be_enqueued_again:",
+        "and job.has_open_enqueuer:",
         "and False:",
         "tests/integration/api/test_retention.py::test_short_period_does_not_repeat_the_enqueue_of_a_job_that_crashed",
     ),

@@ -96,7 +96,6 @@ class EnqueueCall:
     def __init__(
         self, job_run: DurableRun, effects: SideEffects, jobs: Sequence[NewJob], random_id: str | None
     ) -> None:
-        self.job_id = job_run.run.job.id
         self.is_first_run = job_run.run.is_first
         self._job_run = job_run
         self._effects = effects

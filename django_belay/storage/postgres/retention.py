@@ -61,7 +61,17 @@ class _Candidate:
     has_problem_in_workflow: bool
     has_shared_budget: bool
     has_children: bool
-    may_be_enqueued_again: bool
+    has_open_enqueuer: bool
+    is_handler_due: bool
+    handler_states: list[State]
+
+    @property
+    def has_unfinished_handler(self) -> bool:
+        return any(state in INCOMPLETE for state in self.handler_states)
+
+    @property
+    def has_retriable_handler(self) -> bool:
+        return any(state in Retry.states for state in self.handler_states)
 
     @property
     def has_unfinished_parent(self) -> bool:

@@ -340,6 +340,28 @@ def test_pruning_does_not_read_retained_jobs(connection: psycopg.Connection[Any]
     assert_reads_few_rows(plan)
 
 
+def test_pruning_reads_only_the_failure_handlers_of_expired_jobs(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, inserted_at, finished_at) "
+        "SELECT 'k', 'q', 'cancelled', %(old)s, %(old)s FROM generate_series(1, 9)",
+        {"old": NOW - timedelta(days=9)},
+    )
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, inserted_at, unique_key, unique_mode) "
+        "SELECT 'alert', 'q', 'ready', now(), '$on_failure:' || n * n || ':alert', 'incomplete'"
+        f"  FROM generate_series(1, {BACKLOG}::bigint) AS n".encode()
+    )
+    connection.execute("VACUUM ANALYZE belay_jobs")
+    plan = explain(
+        connection, "find_prunable", PRUNE_PARAMS | {"state": "cancelled", "groups": ["cancelled  k"]}
+    )
+    assert plan[0]["Actual Rows"] == 9
+    assert "belay_x_jobs_key_idx" in [node.get("Index Name") for node in plan if node["Actual Loops"]]
+    # If the collation ignores punctuation, the range of job 1 includes the handlers of jobs 10 and 100.
+    if connection.execute("SELECT ':9' < '0' OR ':0' > '9'").fetchone() == (True,):
+        assert_reads_few_rows(plan)
+
+
 @pytest.mark.parametrize(
     ("name", "params"), [("find_passed", limited_params()), ("find_prunable", PRUNE_PARAMS)]
 )

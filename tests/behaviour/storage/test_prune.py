@@ -14,7 +14,7 @@ from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
 from django_belay.records.messages import CONTINUED
-from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
+from django_belay.records.reserved import ANCESTORS_KEY, OVERDUE_SCOPE, SHARED_KEY
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
 from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
@@ -75,6 +75,47 @@ def test_step_and_event_rows_are_deleted_with_job(
     prune(store, clock)
     assert remaining_ids(connection, "belay_steps", "job_id") == [kept.id]
     assert remaining_ids(connection, "belay_events", "job_id") == [kept.id]
+
+
+@pytest.mark.parametrize(("mode", "suffix"), [("incomplete", ""), ("always", ":deadline:1")])
+def test_job_is_kept_until_its_failure_handler_succeeds(
+    store: Storage, clock: SimClock, mode: str, suffix: str
+) -> None:
+    job, other = add_running(store, clock, 2)
+    for one in (job, other):
+        ack_job(store, clock, one, Failed(error={}))
+    add(store, clock, queue="idle", unique_key=f"$on_failure:{other.id}0:alert", unique_mode="incomplete")
+    [handler] = add_running(store, clock, unique_key=f"$on_failure:{job.id}:alert{suffix}", unique_mode=mode)
+    clock.advance(7 * DAY)
+    assert prune(store, clock) == 1
+    ack_job(store, clock, handler, Failed(error={}))
+    assert prune(store, clock) == 0
+    store.control(Retry(), [handler.id], now=clock.now())
+    assert (prune(store, clock), get_states(store, [job.id])) == (0, ["failed"])
+    ack_job(store, clock, claim_one(store, clock, queue="running"))
+    assert prune(store, clock) == 1
+
+
+def test_retried_job_is_kept_until_its_failure_handler_finishes(store: Storage, clock: SimClock) -> None:
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Failed(error={}))
+    [handler] = add_running(store, clock, unique_key=f"$on_failure:{job.id}:alert", unique_mode="incomplete")
+    store.control(Retry(), [job.id], now=clock.now())
+    ack_job(store, clock, claim_one(store, clock, queue="running"))
+    clock.advance(DAY)
+    assert prune(store, clock) == 0
+    ack_job(store, clock, handler, Failed(error={}))
+    assert prune(store, clock) == 1
+
+
+def test_overdue_job_is_kept_until_a_sweeper_has_ended_it(store: Storage, clock: SimClock) -> None:
+    [job] = add_running(store, clock)
+    store.put_marks(OVERDUE_SCOPE, [job.id], now=clock.now())
+    ack_job(store, clock, job, Cancelled(reason="deadline"))
+    policy = RetentionPolicy({"cancelled": DAY})
+    assert store.prune_jobs(policy, now=clock.advance(DAY)) == 0
+    store.clear_marks(OVERDUE_SCOPE, [job.id])
+    assert store.prune_jobs(policy, now=clock.now()) == 1
 
 
 def test_pruned_job_has_no_steps_or_events(store: Storage, clock: SimClock) -> None:

@@ -12,7 +12,9 @@ from django.urls import reverse
 
 from django_belay import client, conf, job
 from django_belay.db import journal_connection, storage_for_client
+from django_belay.engine.endings.on_failure import enqueue_deferred
 from django_belay.engine.services import Services
+from django_belay.engine.supervisor.overdue import OverdueScanner
 from django_belay.engine.supervisor.pruner import Pruner
 from django_belay.exceptions import ConfigurationError, LeaseLost
 from django_belay.inspection.waiting import wait_for_index
@@ -29,10 +31,14 @@ pytestmark = pytest.mark.release
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
+def get_services(clock, known=registry):
+    storage = storage_for_client().storage
+    return Services(storage=storage, clock=clock, registry=known, options=conf.worker_options())
+
+
 def sweep(clock, after, *, known=registry):
     """Prune later, and return the kinds of the jobs that remain."""
-    storage = storage_for_client().storage
-    pruner = Pruner(Services(storage=storage, clock=clock, registry=known, options=conf.worker_options()))
+    pruner = Pruner(get_services(clock, known))
     pruner.begin(clock.advance(after))
     while pruner.prune():
         pass
@@ -114,6 +120,47 @@ def test_short_period_does_not_repeat_the_enqueue_of_a_job_that_crashed(clock):
     assert sweep(clock, 0) == ["order"]
 
 
+@pytest.mark.parametrize("way", ["enqueue", "unique", "step", "send", "continued"])
+def test_job_is_kept_while_its_enqueuer_waits(clock, way):
+    def invoice(ctx, again=False):
+        return ctx.continue_as_new(again=False) if again else "invoice.pdf"
+
+    render = deploy(invoice, kind="render", retention="1m")
+    ways = {
+        "enqueue": lambda ctx: render.enqueue().id,
+        "unique": lambda ctx: ctx.step("first", nothing) or render.using(unique="7").enqueue().id,
+        "step": lambda ctx: ctx.step("render", lambda: render.enqueue().id),
+        "send": lambda ctx: render.using(unique="7").send("go") and ctx.id + 1,
+        "continued": lambda ctx: render.enqueue(again=True).id,
+    }
+
+    def order(ctx):
+        job_id = ways[way](ctx)
+        ctx.wait_signal("approved")
+        return client.get(job_id).result(timeout=0)
+
+    handle = deploy(order, kind="order", max_attempts=1).enqueue()
+    drain()
+    sweep(clock, HOUR)
+    handle.signal("approved")
+    drain()
+    assert handle.result(timeout=0) == "invoice.pdf"
+    assert sweep(clock, 0) == ["order"]
+
+
+@pytest.mark.parametrize("sweeper_knows_kind", [True, False])
+def test_overdue_job_is_kept_for_its_failure_handler(clock, sweeper_knows_kind):
+    handler = deploy(lambda job_id: done.append(client.get(job_id).job.input), kind="handler")
+    deploy(lambda order_id: None, kind="late", deadline=1, retention=1, on_failure=handler).enqueue(7)
+    known = registry if sweeper_knows_kind else Registry()
+    OverdueScanner(get_services(clock, known)).scan(clock.advance(2))
+    assert "late" in sweep(clock, HOUR, known=known)
+    enqueue_deferred(get_services(clock))
+    assert sweep(clock, HOUR) == ["handler", "late"]
+    drain()
+    assert (done, sweep(clock, 0)) == ([{"order_id": 7}], ["handler"])
+
+
 def test_journal_owner_knows_the_options():
     deploy(nothing, retention="30d")
     policy = journal_connection.owner_options(conf.JournalOptions()).retention
@@ -136,9 +183,9 @@ def test_imported_clocked_task_may_have_been_pruned_by_its_own_period(clock, mon
     task = SimpleNamespace(pk=1, name="once", task="programs.main", clocked=clocked, date_changed=now - DAY)
     task.start_time = None
     deploy(nothing)
-    assert not beat_rows.was_enqueued_by_import(storage, task, [], is_first_host=True)
+    assert not beat_rows.was_enqueued_by_import(storage, task, is_first_host=True)
     deploy(nothing, retention="1h")
-    assert beat_rows.was_enqueued_by_import(storage, task, [], is_first_host=True)
+    assert beat_rows.was_enqueued_by_import(storage, task, is_first_host=True)
 
 
 @pytest.mark.parametrize(

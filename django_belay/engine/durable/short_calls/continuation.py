@@ -31,7 +31,7 @@ from django_belay.records.reserved import (
     SPAWN,
     STATE_SIGNAL,
 )
-from django_belay.records.retention import inherit_periods
+from django_belay.records.retention import add_enqueuer, get_enqueuer_id, inherit_periods
 from django_belay.records.run_rules import JSONB_KEYS
 from django_belay.records.schedule import describe_schedule, inherits_schedule
 from django_belay.records.step_history import find_foreign_step
@@ -137,4 +137,5 @@ def _build_row(job_run: DurableRun, arguments: Mapping[str, Any]) -> NewJob:
     if needs_order and has_two_orders([None if has_order(row.meta) else dict(row.input), meta]):
         meta[ORDER_KEY] = JSONB_KEYS
     row = replace(row, meta=meta | get_details(row.meta), parent_id=job.parent_id)
+    row = add_enqueuer(row, get_enqueuer_id(job.meta))
     return tag_successor(row, definition, job.meta, services.options, {})

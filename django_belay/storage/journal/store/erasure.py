@@ -25,11 +25,8 @@ from .transaction import Transaction
 
 def list_copies(txn: Transaction, job_ids: Sequence[int]) -> list[int]:
     """Return the IDs of the ``on_failure`` jobs and the cleanup jobs of these rows."""
-    prefixes, wanted = (f"{prefix}{pk}" for pk in job_ids for prefix in KEY_PREFIXES), set(job_ids)
-    query, get_id = txn.memory.state.projection.query, txn.memory.ids.get_id
-    found = [
-        get_id(key) for prefix in prefixes for (key,) in query("keys_between", f"{prefix}:", f"{prefix};")
-    ]
+    finished, wanted = txn.memory.finished, set(job_ids)
+    found = [copy for pk in job_ids for prefix in KEY_PREFIXES for copy in finished.list_copies(prefix, pk)]
     return found + [pk for key, pk in txn.indexes.iter_open_keys() if read_source_id(key) in wanted]
 
 

@@ -49,6 +49,11 @@ class FinishedJobs:
         jobs = map(self._to_job, self._query("find_job", prefix, prefix + b"\xff" * 9))
         return next((job for job in jobs if job.id == job_id), None)
 
+    def list_copies(self, prefix: str, job_id: int) -> list[int]:
+        """Return the IDs of the jobs whose unique key is a prefix, a job's ID, a colon and any text."""
+        keys = self._query("keys_between", f"{prefix}{job_id}:", f"{prefix}{job_id};")
+        return [self._ids.get_id(key) for (key,) in keys]
+
     def list_groups(self, state: State) -> list[Group]:
         """Return the groups of the jobs in a state. This reads one entry for each."""
         groups, name = [], ""

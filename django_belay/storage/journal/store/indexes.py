@@ -16,6 +16,7 @@ from typing import Any, Final
 from django_belay.contract.actions import Retry
 from django_belay.contract.names import read_scopes
 from django_belay.contract.state import TERMINAL, State
+from django_belay.records.copies import read_failed_id
 from django_belay.records.deadlines import get_deadline_ms
 from django_belay.records.lines import get_rank, get_serial_key, is_successor
 from django_belay.records.tenancy import add_tenant_scopes, get_schema
@@ -77,6 +78,8 @@ class Indexes:
         self.deadlines: dict[bool, list[tuple[int, int]]] = {False: [], True: []}
         #: The jobs that wait for a unique key, by line.
         self.successors: defaultdict[str, set[int]] = defaultdict(set)
+        #: The unfinished ``on_failure`` jobs, by the ID of the job that failed.
+        self.handlers: defaultdict[int, set[int]] = defaultdict(set)
         self.leases: list[tuple[int, int]] = []
         self.no_expiry_before = 0
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
@@ -147,6 +150,8 @@ class Indexes:
             bisect.insort(self.deadlines[state == "paused"], (at, job_id))
         if row["unique_key"] is not None:
             self._get_key_index(row)[row["unique_key"]] = job_id
+            if failed_id := read_failed_id(row["unique_key"]):
+                self.handlers[failed_id].add(job_id)
         if row["cron_name"] is not None and row["cron_slot"] is not None:
             self._slots.setdefault(row["cron_name"], {})[row["cron_slot"]] = job_id
 
@@ -178,6 +183,8 @@ class Indexes:
         key = row["unique_key"]
         if key is not None and (holders := self._get_key_index(row)).get(key) == job_id:
             del holders[key]
+        if key is not None and (failed_id := read_failed_id(key)):
+            _discard(self.handlers, failed_id, job_id)
         if row["cron_name"] in self._slots and row["cron_slot"] is not None:
             slots = self._slots[row["cron_name"]]
             slots.pop(row["cron_slot"], None)

@@ -29,7 +29,7 @@ from django_belay.records.cleanup import (
 )
 from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import Inbox, get_first_id, has_continued
-from django_belay.records.reserved import CLEANUP, ENQUEUED, STOPPED
+from django_belay.records.reserved import CLEANUP, ON_FAILURE_KEY, ON_FAILURE_SCOPE, OVERDUE_SCOPE, STOPPED
 from django_belay.records.retention import Group, RetentionPolicy, get_enqueuer_id, is_needed
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal
@@ -45,6 +45,7 @@ from .prune_cursor import PruneCursor
 from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
+from .transitions import signal_key
 
 
 class _Expired(NamedTuple):
@@ -286,10 +287,26 @@ class _Candidate:
         return COMPENSATING in self._memory.get_step_keys(parent_id)
 
     @property
-    def may_be_enqueued_again(self) -> bool:
+    def is_handler_due(self) -> bool:
         memory, job = self._memory, self._job
-        if not (job.unique_key or "").startswith(ENQUEUED):
-            return False
+        signals, attempt = memory.table("signals"), memory.read(job.id, job.key)["attempt"]
+        match signals.get(signal_key(ON_FAILURE_SCOPE, f"{job.id}:{attempt}")):
+            case {"payload": {"known": False}}:
+                return True
+        return signal_key(OVERDUE_SCOPE, str(job.id)) in signals
+
+    @property
+    def has_unfinished_handler(self) -> bool:
+        return self._job.id in self._memory.indexes.handlers
+
+    @property
+    def has_retriable_handler(self) -> bool:
+        handlers = self._memory.finished.list_copies(ON_FAILURE_KEY, self._job.id)
+        return any(self._memory.get_state(pk) in RETRIABLE for pk in handlers)
+
+    @property
+    def has_open_enqueuer(self) -> bool:
+        memory, job = self._memory, self._job
         enqueuer_id = get_enqueuer_id(memory.read(job.id, job.key)["meta"])
         return enqueuer_id is not None and memory.get_state(enqueuer_id) not in (None, "succeeded")
 

@@ -1,18 +1,19 @@
 -- find_prunable · contract §8.7 · belay_x_jobs_expiry_idx, belay_x_jobs_open_members_idx,
 -- belay_x_jobs_failed_members_idx, belay_jobs_parent_idx, belay_x_jobs_key_idx, belay_jobs_await_wake_idx,
--- belay_jobs and belay_steps primary keys
+-- belay_jobs, belay_steps and belay_signals primary keys
 -- unprepared
 -- Return a page of expired jobs from each of the groups, oldest first, with the facts from which
 -- records/retention.py decides whether each is still needed. The columns are those of _Candidate.
 -- Only the descendants of a job that has continued or is under a shared budget matter, so has_children is false
--- for any other job.
+-- for any other job. Likewise, the on_failure jobs of a problem are not looked up.
 WITH page AS MATERIALIZED (
   SELECT g.n, j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.workflow_id,
-         j.parent_id, {has_continued} AS has_continued,
-         CASE WHEN starts_with(j.unique_key, '$enqueue:') THEN (
+         j.parent_id, {has_continued} AS has_continued, j.attempt,
+         j.state <> 'succeeded' OR j.errors <> '[]' AS may_have_handler,
+         CASE WHEN j.meta -> '$retention' ? 'enqueuer' THEN (
            SELECT e.state <> 'succeeded' FROM belay_jobs AS e
             WHERE e.id = substring(j.meta -> '$retention' ->> 'enqueuer' FROM '^[0-9]{1,18}$')::bigint
-         ) END AS may_be_enqueued_again,
+         ) END AS has_open_enqueuer,
          %(keeps_problems)s::bool AND {is_unresolved} AS is_problem,
          j.meta ?| '{$budget_shared,$budget_ancestors}' AS has_shared_budget,
          CASE WHEN {has_continued} AND {first_id} = j.id THEN (
@@ -74,6 +75,16 @@ SELECT page.n - 1, page.id, %(state)s::text, page.finished_at, page.inserted_at,
        page.is_problem, page.has_cleanup IS TRUE, page.is_failed_cleanup IS TRUE, page.is_undone_parent IS TRUE,
        page.has_continued, page.has_later_link IS TRUE,
        w.is_unfinished IS TRUE, w.is_retriable IS TRUE, w.has_problem IS TRUE,
-       page.has_shared_budget IS TRUE, page.has_children IS TRUE, page.may_be_enqueued_again IS TRUE
+       page.has_shared_budget IS TRUE, page.has_children IS TRUE, page.has_open_enqueuer IS TRUE,
+       CASE WHEN %(state)s::text <> 'succeeded' AND NOT page.is_problem THEN (
+         SELECT true FROM belay_signals AS s WHERE s.scope = '$overdue' AND s.name = page.id::text
+       ) OR (
+         SELECT s.payload -> 'known' = 'false' FROM belay_signals AS s
+          WHERE s.scope = '$on_failure' AND s.name = page.id || ':' || page.attempt
+       ) END IS TRUE,
+       CASE WHEN page.may_have_handler AND NOT page.is_problem THEN ARRAY(
+         SELECT j.state FROM (SELECT '$on_failure:'::text) AS p (prefix), (SELECT page.id) AS s (id), belay_jobs AS j
+          WHERE {is_copy} LIMIT (SELECT NULL::int)
+       ) ELSE '{}' END
   FROM page LEFT JOIN workflows AS w ON w.workflow_id = page.workflow_id
  ORDER BY page.finished_at, page.id
