@@ -100,6 +100,11 @@ class JobFunction(Generic[P, R_co]):
             return False
         return True
 
+    def __set_name__(self, owner: type, name: str) -> None:
+        function = self.definition.function
+        if function.__qualname__ == f"{owner.__qualname__}.{name}" and not isinstance(function, staticmethod):
+            raise _refuse_method(function)
+
     def __repr__(self) -> str:
         return f"<job {self.kind}>"
 
@@ -234,6 +239,7 @@ class JobFunction(Generic[P, R_co]):
     def _builder(self, now: datetime) -> JobBuilder:
         builder = self._last_builder
         if builder is None or not builder.is_current(self.definition, self.options):
+            check_not_class_method(self.definition.function)
             builder = JobBuilder(self.definition, self.options, now)
             self._last_builder = builder if builder.is_current(self.definition, self.options) else None
         return builder
@@ -258,7 +264,7 @@ def job(
 @overload
 def job(*, chunk: None = None, **options: Unpack[DecoratorOptions]) -> _Decorator: ...
 def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-    """Register a module-level function, sync or async, as a job and return a ``JobFunction``.
+    """Register a module-level function or a static method, sync or async, as a job and return a ``JobFunction``.
 
     Use it as ``@job`` or with options, as in ``@job(queue="mail", max_attempts=5)``. Arguments are stored as
     JSON and converted back to their annotated types. If the first parameter is named ``ctx``, it receives
@@ -322,6 +328,8 @@ class _Decorator(Protocol):
 def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunction[..., Any]:
     if not inspect.isroutine(function):
         raise ConfigurationError(f"@job must decorate a function, got {function!r:.60}.")
+    if isinstance(function, classmethod):
+        raise _refuse_method(function)
     overrides = dict(options)
     kind = overrides.pop("kind", None)
     aliases = _check_aliases(overrides.pop("aliases", ()))
@@ -342,7 +350,9 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
         options=merged,
         aliases=aliases,
         takes_context=takes_context,
-        is_async=inspect.iscoroutinefunction(function),
+        is_async=inspect.iscoroutinefunction(
+            function.__func__ if isinstance(function, staticmethod) else function
+        ),
         item_type=item_type,
         earlier_object=find_named_object(function),
     )
@@ -354,6 +364,22 @@ def find_named_object(function: Callable[..., Any]) -> object:
     """Return what has a function's name in its module, or ``None``."""
     namespace = getattr(sys.modules.get(function.__module__), "__dict__", {})
     return namespace.get(function.__qualname__)
+
+
+def check_not_class_method(function: Callable[..., Any]) -> None:
+    """Refuse ``@classmethod`` above ``@job``. It hides the job from ``__set_name__()``, so it shows only later."""
+    member: object = sys.modules.get(function.__module__)
+    for name in function.__qualname__.split("."):
+        member = getattr(member, "__dict__", {}).get(name)
+    if isinstance(member, classmethod) and isinstance(member.__func__, JobFunction):
+        raise _refuse_method(function)
+
+
+def _refuse_method(function: Any) -> ConfigurationError:
+    return ConfigurationError(
+        f"@job on {function.__module__}.{function.__qualname__}: a method or a class method cannot be a job, because "
+        "enqueue() passes no instance or class. Use a module-level function, or put @staticmethod above @job."
+    )
 
 
 def _inspect_inputs(

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from django.core import checks
 
+from django_belay.exceptions import ConfigurationError
 from django_belay.inputs import InputCodec, ModelInputCodec
-from django_belay.jobs import JobFunction, find_named_object
+from django_belay.jobs import JobFunction, check_not_class_method, find_named_object
 from django_belay.registry import JobDefinition
 
 
@@ -17,6 +18,10 @@ def check_decorators(job: JobDefinition) -> Iterator[checks.CheckMessage]:
     if type(job.codec) not in (InputCodec, ModelInputCodec):  # It is a task of django.tasks.
         return
     function = job.function
+    try:
+        check_not_class_method(function)
+    except ConfigurationError as error:
+        yield checks.Error(str(error), id="belay.E060")
     named = find_named_object(function)
     if (
         named is None or named is job.earlier_object or type(named) is JobFunction
