@@ -20,13 +20,15 @@ from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.outcome import AUTOMATIC, DIFFERENCE, iso
 from django_belay.contract.state import State
 from django_belay.contract.tracebacks import format_traceback
-from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed, StepMismatch
+from django_belay.exceptions import BudgetExceeded, Interrupt, JobCancelled, JobError, JobFailed, StepMismatch
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
 ERROR_BYTES: Final = 2048
 TRACEBACK_BYTES: Final = 4096
 TEXT_BYTES: Final = 2048
 ENTRY_BYTES: Final = 16_384
+#: The most members of an exception group that its message names.
+MAX_CAUSES: Final = 10
 
 #: The maximum length of a job's ``errors`` list, including the marker that counts omitted entries.
 MAX_ENTRIES: Final = 50
@@ -59,7 +61,7 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
     abridged to 4 KiB. Likely secrets are masked in both.
     """
     kind = _type_name(type(error))
-    message = _try_format("message", lambda: str(error))
+    message = _try_format("message", lambda: _format_message(error))
     trace = _try_format("traceback", lambda: format_traceback(error, max_bytes=TRACEBACK_BYTES))
     return {
         "error": mask_and_truncate(message or kind, max_bytes=ERROR_BYTES),
@@ -75,6 +77,33 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
     }
 
 
+def list_leaves(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups into a list of exceptions."""
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
+
+
+def _list_causes(group: BaseException) -> list[BaseException]:
+    """Return the errors in an exception group. A task that has only begun to wait is none."""
+    return [leaf for leaf in list_leaves(group) if not isinstance(leaf, Interrupt)] or list_leaves(group)
+
+
+def _format_message(error: BaseException) -> str:
+    """Return an exception's message. A group's own says little, so it follows the distinct errors in the group."""
+    if not isinstance(error, BaseExceptionGroup):
+        return str(error)
+    causes = list(dict.fromkeys(map(_format_cause, _list_causes(error))))
+    share = ERROR_BYTES // (min(len(causes), MAX_CAUSES) + 1)
+    texts = [mask_and_truncate(cause, max_bytes=share) for cause in causes[:MAX_CAUSES]]
+    more = f"; and {len(causes) - MAX_CAUSES} more" if len(causes) > MAX_CAUSES else ""
+    return f"{'; '.join(texts)}{more} [{error}]"
+
+
+def _format_cause(error: BaseException) -> str:
+    return format_error_entry({"type": type(error).__name__, "error": _try_format("message", error.__str__)})
+
+
 def _bases_field(kind: type) -> dict[str, JSON]:
     """Return an entry's ``bases``, for readers that have not imported the exception's class."""
     bases = [base for base in kind.__mro__[1:] if issubclass(base, BaseException)]
@@ -83,10 +112,14 @@ def _bases_field(kind: type) -> dict[str, JSON]:
 
 
 def _location_field(error: BaseException) -> dict[str, JSON]:
-    """Return an entry's ``location``: the innermost frame in project code, or else in a third-party package."""
+    """Return an entry's ``location``: the innermost frame in project code, or else in a third-party package.
+
+    An exception group's frames continue with those of its first error, so that different causes are grouped apart.
+    """
+    errors = [error, _list_causes(error)[0]] if isinstance(error, BaseExceptionGroup) else [error]
     project: list[str] = []
     packages: list[str] = []
-    for frame, line in traceback.walk_tb(error.__traceback__):
+    for frame, line in (entry for one in errors for entry in traceback.walk_tb(one.__traceback__)):
         module, code = str(frame.f_globals.get("__name__", "")), frame.f_code
         if module.partition(".")[0] not in _NOT_A_LOCATION:
             is_installed = "site-packages" in code.co_filename or "dist-packages" in code.co_filename

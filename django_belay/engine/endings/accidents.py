@@ -10,10 +10,10 @@ import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 
 from django_belay.contract import envelope
-from django_belay.contract.error_entry import IN_HANDLER
+from django_belay.contract.error_entry import IN_HANDLER, list_leaves
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import DECISION
-from django_belay.engine.endings.outcomes import list_leaves, primary_exception
+from django_belay.engine.endings.outcomes import primary_exception
 from django_belay.engine.run import Halt
 from django_belay.exceptions import (
     BudgetExceeded,

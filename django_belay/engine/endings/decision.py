@@ -24,7 +24,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from django_belay.contract.error_entry import FAILING_SINCE, OUT_OF_TIME, named_entry, step_field
+from django_belay.contract.error_entry import FAILING_SINCE, OUT_OF_TIME, list_leaves, named_entry, step_field
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.outcome import (
@@ -115,7 +115,7 @@ class Ending(NamedTuple):
         if self.handled or self.is_out_of_time:
             return True
         # A wait's timeout is recorded, so it can only recur.
-        has_timed_out = any(isinstance(one, SignalTimeout) for one in outcomes.list_leaves(error))
+        has_timed_out = any(isinstance(one, SignalTimeout) for one in list_leaves(error))
         return has_timed_out or outcomes.is_final(error, job, options)
 
 

@@ -10,7 +10,7 @@ from typing import Literal
 from django_belay._compat.debugger import is_debugger_exit
 from django_belay.contract.backoff import retry_delay
 from django_belay.contract.envelope import EnvelopeError
-from django_belay.contract.error_entry import error_entry, named_entry, step_field
+from django_belay.contract.error_entry import error_entry, list_leaves, named_entry, step_field
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.refusals import is_recurring
 from django_belay.engine.endings.exits import is_successful_exit
@@ -66,6 +66,7 @@ ZERO_DELAYS = "zero_delays"
 PAUSED_RATES = "paused_rates"
 _PAUSED_RATES = "_belay_paused_rates"
 _RETRY_AT = "_belay_retry_at"
+_SIGNAL_ADVICE = 'A job runs in a main thread only with isolation="process". To limit its time, use the timeout option instead.'
 _EXPECTED = "_belay_expected"
 
 
@@ -108,13 +109,6 @@ def primary_exception(error: BaseException) -> BaseException:
     return errors[0] if all(isinstance(exc, Park | Snooze) for exc in errors) else error
 
 
-def list_leaves(error: BaseException) -> list[BaseException]:
-    """Flatten nested exception groups into a list of exceptions."""
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    return [leaf for exc in error.exceptions for leaf in list_leaves(exc)]
-
-
 def get_cause(error: BaseException) -> BaseException | None:
     """Return an exception's cause. A handler's own ``RetryAfter`` asks to retry the error that it handles."""
     handled = error.__context__
@@ -142,9 +136,19 @@ def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[
         entry = error_entry(error, attempt=job.attempt, at=now)
         if is_successful_exit(error):
             entry["error"] = EXITED
+        elif any(map(_needs_main_thread, iter_causes(error))):
+            entry["error"] = f"{entry['error'].removesuffix('.')}. {_SIGNAL_ADVICE}"
         return entry | ({PAUSED_RATES: sorted(rates)} if rates else {})
     except Exception:
         return named_entry(type(error).__name__, attempt=job.attempt, at=now)
+
+
+def _needs_main_thread(error: BaseException) -> bool:
+    """Return whether Python has refused to set a signal handler, as for ``signal.alarm()``. Only its message tells."""
+    match error:
+        case ValueError(args=[str(message)]) | RuntimeError(args=[str(message)]):
+            return message.endswith("only works in main thread of the main interpreter")
+    return False
 
 
 def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:

@@ -23,7 +23,7 @@ from django_belay.contract.error_entry import (
     named_entry,
     storable_entry,
 )
-from django_belay.exceptions import ProcessDied
+from django_belay.exceptions import ProcessDied, Snooze
 from django_belay.utils.masking import clean_text
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -146,3 +146,19 @@ def test_process_died_keeps_its_stored_path() -> None:
     entry = error_entry(ProcessDied("boom"), attempt=1, at=datetime(2026, 1, 1, tzinfo=UTC))
     assert entry["type"] == "django_belay.engine.isolation.ProcessDied"
     assert pkgutil.resolve_name(entry["type"]) is ProcessDied
+
+
+def test_group_names_its_distinct_errors() -> None:
+    inner = ExceptionGroup("inner", [KeyError(), ValueError("no"), UnprintableError()])
+    group = BaseExceptionGroup("rows", [Snooze(NOW), ValueError("no"), inner])
+    entry = error_entry(raised(group), attempt=1, at=NOW)
+    causes = "ValueError: no; KeyError; UnprintableError: (the message raised RuntimeError)"
+    assert (entry["type"], entry["error"]) == ("BaseExceptionGroup", f"{causes} [rows (3 sub-exceptions)]")
+
+
+def test_errors_of_a_large_group_share_its_message() -> None:
+    errors = [ValueError(f"row {number} password=hunter2 " + "x" * 5000) for number in range(12)]
+    message = error_entry(ExceptionGroup("rows", errors), attempt=1, at=NOW)["error"]
+    assert re.findall(r"row (\d+)", message) == list("0123456789")
+    assert message.endswith("; and 2 more [rows (12 sub-exceptions)]")
+    assert "hunter2" not in message

@@ -24,7 +24,7 @@ from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
 
-from django_belay.contract.error_entry import step_field
+from django_belay.contract.error_entry import list_leaves, step_field
 from django_belay.engine.caller.error_sets import ErrorSet
 from django_belay.engine.caller.sequences import CallSequence, Handling, list_handling
 from django_belay.engine.durable.calls.deferred import DeferredRecords
@@ -33,7 +33,7 @@ from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.endings.accidents import join_handler_steps
 from django_belay.engine.endings.mismatches import find_difference
-from django_belay.engine.endings.outcomes import get_cause, iter_causes, list_leaves
+from django_belay.engine.endings.outcomes import get_cause, iter_causes
 from django_belay.engine.run import Halt
 from django_belay.exceptions import SignalTimeout
 from django_belay.records.handled_error import HandledError
