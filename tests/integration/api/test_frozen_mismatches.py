@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_belay import Workflow, client, current_context, job, step
+from django_belay import Workflow, approvals, client, current_context, job, step
 from django_belay.contract.outcome import MISMATCH_SCOPE, Frozen
 from django_belay.engine.durable.children.child_jobs import ChildJobs
 from django_belay.engine.durable.history.step_records import StepRecords
@@ -103,6 +103,36 @@ def test_rollback_saves_the_order(change):
     handle = break_job(new=CHANGES[change])
     assert (handle.state, done, cleanup_jobs()) == ("paused", ["charge"], [])
     assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
+
+
+@pytest.mark.parametrize("form", ["@step", "ctx.step", "approval"])
+def test_mismatch_of_arguments_names_ignore_args_where_that_rescues_the_job(form):
+    def ask(prompt):
+        done.append(prompt)
+
+    def release(prompt, **options):
+        def main(ctx):
+            if form == "approval":
+                approvals.request(prompt)
+            elif form == "@step":
+                step(**options)(ask)(prompt)
+            else:
+                ctx.step("ask", ask, prompt, **options)
+            ctx.wait_signal("go")
+
+        return main
+
+    handle = start(release("Summarize."))
+    deploy(release("Shorten."))
+    if form == "approval":
+        approvals.approve(handle.id, by="ann")
+    assert programs.freezes(handle)
+    is_advised = "ignore_args. The step then returns its recorded result" in programs.last_error(handle)
+    assert is_advised == (form != "approval")
+    if is_advised:
+        deploy(release("Shorten.", ignore_args=["prompt"]))
+        handle.unfreeze()
+        assert (programs.finish(handle), done) == ("succeeded", ["Summarize."])
 
 
 def test_mismatch_inside_a_handler_does_not_stop_the_job_for_good():

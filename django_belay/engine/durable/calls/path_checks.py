@@ -31,6 +31,10 @@ GUARD_CHANGE = (
     "If the code has changed, revert the change or guard it with patched(). If jobs have already run the changed "
     "code, use next_call_was()."
 )
+IGNORE_ARGS = (
+    "If the difference is harmless, as in a reworded prompt, list the parameter in ignore_args. The step then returns "
+    "its recorded result whatever is passed, even if that result is for other data. "
+)
 #: Replaces the advice to change the code of a job that has a ``GAP`` record.
 AFTER_RESTORE = "The journal was restored from a backup that may lack some of this job's calls."
 

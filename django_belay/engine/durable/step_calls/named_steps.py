@@ -285,9 +285,7 @@ class NamedCall:
             self._watch.replay(self._header, recorded, is_loaded=self._steps.history.is_loaded(record.name))
 
     def _reject_arguments(self, problem: str, advice: str) -> NoReturn:
-        advice += (
-            "Name each ctx.step() after its data, not a counter. If an argument may differ, use ignore_args. "
-        )
+        advice += f"Name each ctx.step() after its data, not a counter. {path_checks.IGNORE_ARGS}"
         self._raise_mismatch(problem, advice)
 
     def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Step
+from django_belay.engine.durable.calls.path_checks import IGNORE_ARGS
 from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.history.exception_records import restore_exception
 from django_belay.engine.durable.history.steps import StepSpec
@@ -75,7 +76,13 @@ class RecordedCall:
                 "That run may have taken another branch, such as an exception handler. ",
             )
         if not self._has_only_default_attempts():
-            compare_arguments(call.header, recorded, call.watch, call.definition.ignored, call.raise_mismatch)
+            compare_arguments(
+                call.header, recorded, call.watch, call.definition.ignored, self._reject_arguments
+            )
+
+    def _reject_arguments(self, problem: str, advice: str) -> NoReturn:
+        has_option = self._call.definition.function.__module__ != "django_belay.approvals"
+        self._call.raise_mismatch(problem, advice + IGNORE_ARGS if has_option else advice)
 
     def _has_only_default_attempts(self) -> bool:
         """Return whether the call would have no record without ``STEP_DEFAULTS``, so that its arguments may change."""
