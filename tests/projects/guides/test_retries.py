@@ -205,3 +205,18 @@ def test_only_give_up_on_undoes_work(guide):
     guide.execute("drain(with_scheduled=True)")
     assert guide(states) == ["failed", "paused", "succeeded"]
     assert sorted(guide.notes()) == ["delayed", "refund listed"]
+
+
+def test_job_outlasts_an_outage(guide):
+    open_page(guide)
+    guide.execute("""
+        from django_belay.testing import drain
+
+        handle = sync_contact.enqueue(503)
+        drain(with_scheduled=True)
+        row = handle.refresh().job
+    """)
+    assert guide("row.state, round((row.finished_at - row.inserted_at).total_seconds() / 60)") == [
+        "failed",
+        360,
+    ]
