@@ -352,6 +352,7 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
     if definition.extension is None:  # Another framework's task has no callable options.
         yield from check_options(definition)
         yield from check_decorators(definition)
+        yield from _check_return_type(definition)
     if options.on_failure is not None and (handler := registry.find(options.on_failure)):
         yield from check_failure_handler(definition, handler)
     elif options.on_failure is not None:
@@ -366,6 +367,20 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
             hint="Make the function synchronous, or remove the isolation option.",
             id="belay.E017",
         )
+
+
+def _check_return_type(definition: JobDefinition) -> Iterator[checks.CheckMessage]:
+    """Report an undefined name. A job whose typed result nobody reads is correct with one, so this is no error."""
+    try:
+        if definition.options.chunk is None:
+            return_codec(definition.function)
+    except ConfigurationError as error:
+        cause: BaseException | None = error
+        while isinstance(cause, ConfigurationError):
+            cause = cause.__context__
+        if isinstance(cause, NameError):
+            hint = f"Until then, ctx.call() and typed_result() fail for job {definition.kind!r}."
+            yield checks.Warning(str(error), hint=hint, id="belay.W053")
 
 
 def _check_job_queues(config: conf.Settings) -> Iterator[checks.CheckMessage]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import orjson
 
-from django_belay.contract.json_value import MAX_DEPTH, JsonRules, dumps, normalize_json, to_jsonb
+from django_belay.contract.json_value import DICT_TYPES, MAX_DEPTH, JsonRules, dumps, normalize_json, to_jsonb
 from django_belay.exceptions import PayloadTooLarge
 
 INPUT_SETTING = 'BELAY["MAX_INPUT_BYTES"]'
@@ -88,7 +88,7 @@ def _measure(value: Any, max_depth: int, stop_at: int) -> tuple[int, bool, bool]
                 size += len(item)
             elif cls is int or cls is bool or item is None or (cls is float and isfinite(item)):
                 pass
-            elif cls is dict or issubclass(cls, dict):
+            elif cls is dict or issubclass(cls, DICT_TYPES):
                 size += 4 * len(item)  # Two quotes, a colon and a comma.
                 if cls is not dict:
                     is_plain, has_own_order = False, has_own_order or issubclass(cls, OrderedDict)

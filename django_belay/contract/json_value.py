@@ -10,6 +10,7 @@ saved in ``belay_jobs.errors``.
 
 from __future__ import annotations
 
+import builtins
 import json
 import math
 import re
@@ -27,6 +28,8 @@ from django_belay.exceptions import BelayError, InvalidInput
 #: The maximum nesting depth for ``dumps()`` and ``loads()``, where the root has depth 1. It is within
 #: orjson's limit and low enough for ``repr()`` and ``copy`` under Python's default recursion limit.
 MAX_DEPTH = 250
+#: The classes that are stored as JSON objects. Python 3.15 adds ``frozendict``, which is not a ``dict``.
+DICT_TYPES = (dict, getattr(builtins, "frozendict", dict))
 
 #: The default for ``BELAY["MAX_DEPTH"]``, which limits inputs and signal and event payloads.
 MAX_INPUT_DEPTH = 32
@@ -238,7 +241,7 @@ def normalize_json(value: Any, rules: JsonRules, depth: int = 1) -> Any:
         return _normalize_int(value, rules)
     if isinstance(value, float):
         return require_finite_float(value)
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return _normalize_object(value, rules, depth + 1)
     if isinstance(value, list) or type(value) is tuple:
         return _normalize_array(value, rules, depth + 1)

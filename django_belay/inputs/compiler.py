@@ -25,14 +25,18 @@ from django_belay.inputs.containers import (
 )
 from django_belay.inputs.scalars import ANY, NONE, SCALARS, TypeCodec, enum_codec, literal_codec
 
-_LISTS = (
-    list,
-    collections.abc.Sequence,
-    collections.abc.MutableSequence,
-    collections.abc.Collection,
-    collections.abc.Iterable,
-)
-_SETS = (set, collections.abc.Set, collections.abc.MutableSet)
+#: The class that each annotation decodes to, followed by the others that it accepts.
+_ARRAYS: dict[Any, tuple[type[Any], ...]] = {
+    list: (list,),
+    collections.abc.MutableSequence: (list,),
+    collections.abc.Sequence: (list, tuple),
+    collections.abc.Collection: (list, tuple),
+    collections.abc.Iterable: (list, tuple),
+    set: (set,),
+    collections.abc.MutableSet: (set,),
+    collections.abc.Set: (set, frozenset),
+    frozenset: (frozenset,),
+}
 _DICTS = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
 
@@ -70,17 +74,13 @@ class Compiler:
         return self._container(annotation, origin or annotation, arguments)
 
     def _container(self, annotation: Any, origin: Any, arguments: tuple[Any, ...]) -> TypeCodec:
-        if origin in _LISTS:
-            return array_codec(self._item(arguments), list)
-        if origin in _SETS:
-            return array_codec(self._item(arguments), set)
-        if origin is frozenset:
-            return array_codec(self._item(arguments), frozenset)
+        if isinstance(origin, type) and origin in _ARRAYS:
+            return array_codec(self._item(arguments), *_ARRAYS[origin])
         if origin is tuple:
             return self._tuple(annotation, arguments)
         if origin in _DICTS:
             key, value = arguments or (str, Any)
-            return dict_codec(self._key(key), self.compile(value))
+            return dict_codec(self._key(key), self.compile(value), origin)
         if is_model(origin) and annotation not in self._cache and self._needs_pydantic(annotation):
             self.has_datetimes = True
             return model_codec(annotation)

@@ -57,13 +57,16 @@ def _require_array(value: Any, name: str) -> list[Any]:
     raise wrong_type_error(value, name)
 
 
-def array_codec(item: TypeCodec, kind: type[Any]) -> TypeCodec:
-    """Return the codec for a list, a variable-length tuple or a set. A set is stored in sorted order."""
+def array_codec(item: TypeCodec, kind: type[Any], *others: type[Any]) -> TypeCodec:
+    """Return the codec for a list, a variable-length tuple or a set, which also encodes the classes in ``others``.
+
+    A set is stored in sorted order.
+    """
     name = f"{kind.__name__}[{item.name}{', ...' if kind is tuple else ''}]"
-    is_set = kind in (set, frozenset)
+    is_set, accepted = kind in (set, frozenset), (kind, *others)
 
     def encode(value: Any) -> list[Any]:
-        if not isinstance(value, kind):
+        if not isinstance(value, accepted):
             raise wrong_type_error(value, name)
         items = _convert_items(value, item.encode)
         # The order must not depend on the hash seed.
@@ -101,8 +104,8 @@ def tuple_codec(items: list[TypeCodec]) -> TypeCodec:
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
 
-def dict_codec(key: TypeCodec, value: TypeCodec) -> TypeCodec:
-    """Return the codec for a dict, which is stored as a JSON object."""
+def dict_codec(key: TypeCodec, value: TypeCodec, kind: type[Any]) -> TypeCodec:
+    """Return the codec for a mapping of a kind, which is stored as a JSON object and decoded as a dict."""
     name = f"dict[{key.name}, {value.name}]"
 
     def convert(
@@ -118,7 +121,7 @@ def dict_codec(key: TypeCodec, value: TypeCodec) -> TypeCodec:
         return converted
 
     def encode(mapping: Any) -> Any:
-        if not isinstance(mapping, dict):
+        if not isinstance(mapping, kind):
             raise wrong_type_error(mapping, name)
         return convert(mapping, key.encode, value.encode)
 

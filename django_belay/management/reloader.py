@@ -21,11 +21,12 @@ from django_belay._platform import processes
 from django_belay.engine.processes import debugging, output
 from django_belay.engine.processes.launcher import IDLE_EXIT_VARIABLE, OrphanReaper, child_environment
 from django_belay.engine.processes.parent_program import program
+from django_belay.utils.interpreter import list_python_options
 
 SCAN_S = 0.5
 RESEND_S = 2.0
 #: Runs a management command in the current project.
-MANAGE = (sys.executable, "-P", "-m", "django_belay.management")
+MANAGE = (sys.executable, *list_python_options(), "-m", "django_belay.management")
 _STDLIB = sysconfig.get_path("stdlib")
 
 Process = processes.Popen

@@ -23,7 +23,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import parse_duration, to_json_type
-from django_belay.contract.json_value import JsonError
+from django_belay.contract.json_value import DICT_TYPES, JsonError
 from django_belay.contract.lazy import is_lazy
 from django_belay.contract.pydantic_models import is_model
 from django_belay.inputs.scalars import TypeCodec
@@ -59,7 +59,7 @@ def describe_types(value: Any) -> Any:
             zone = getattr(getattr(value, "tzinfo", None), "key", None) if tag == "datetime" else None
             return f"{tag} {zone}" if zone else tag
     tag = next((tag for tag, cls in _COLLECTIONS.items() if isinstance(value, cls)), "dict")
-    items: Any = value if isinstance(value, list | tuple | dict) else to_json_type(value)
+    items: Any = value if isinstance(value, (list, tuple, *DICT_TYPES)) else to_json_type(value)
     runs: dict[Any, list[int]] = {}
     for index, item in enumerate(items.values() if tag == "dict" else items):
         types = describe_types(item)

@@ -26,6 +26,8 @@ class Boundary:
         if name.startswith("_"):
             raise AttributeError(name)
         module = self._load()
+        for exported in getattr(module, "__all__", ()):
+            getattr(module, exported)  # A lazy import is resolved when it is read from its module.
         self.__dict__ = vars(module)  # Later reads do not get here.
         return getattr(module, name)
 

@@ -1,4 +1,4 @@
-"""Locate the Python interpreter for subprocesses."""
+"""The Python interpreter and its options, for subprocesses."""
 
 from __future__ import annotations
 
@@ -11,3 +11,17 @@ def find_python() -> str:
     if Path(sys.executable or "").name.startswith("python"):
         return sys.executable
     return str(Path(sys.exec_prefix) / "bin" / "python3")
+
+
+def list_python_options() -> list[str]:
+    """Return the options of this interpreter that an interpreter that runs the project's code must also get.
+
+    ``-P`` keeps files in the working directory from shadowing the modules that it uses.
+    """
+    flags = {"-O": sys.flags.optimize, "-B": sys.flags.dont_write_bytecode, "-b": sys.flags.bytes_warning}
+    return [
+        *(flag for flag, count in flags.items() for _ in range(count)),
+        *(f"-W{option}" for option in sys.warnoptions),
+        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in sys._xoptions.items()),
+        "-P",
+    ]

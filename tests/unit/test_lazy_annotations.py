@@ -10,6 +10,8 @@ from types import ModuleType
 import pytest
 
 from django_belay import Batch
+from django_belay.checks import check_belay
+from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import registry
 from django_belay.testing import assert_enqueued
@@ -35,6 +37,8 @@ def summarise(ctx: Context, batch_id: str, periods: list[Period] | None = None) 
 
 @job
 def unresolved(report: Report): ...
+
+def upload(report: Report, name: str) -> Report: ...
 
 @dataclass
 class Period:
@@ -63,6 +67,30 @@ def test_type_defined_after_the_job(shop):
 def test_unresolved_argument_type_is_reported(shop):
     with pytest.raises(ConfigurationError, match=r"Parameter 'report'.*Report.*cannot be resolved"):
         shop.unresolved.definition.codec.compile()
+
+
+def test_arguments_of_a_failed_step_are_described(shop):
+    assert describe_arguments((shop.upload, [object(), "a.csv"], {}, ())) == "report=<object>, name='a.csv'"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_reported"),
+    [
+        ("Report", True),
+        ("list[Report] | None", True),
+        ("Nested", True),
+        ("Period", False),
+        ("complex", False),
+    ],
+)
+def test_unresolved_return_type_is_reported(shop, annotation, is_reported):
+    source = f"@dataclass\nclass Nested:\n    report: Report\n@job\ndef quote() -> {annotation}: ..."
+    exec(source, vars(shop))
+    messages = [message for message in check_belay(None) if message.id == "belay.W053"]
+    # A chunk job has no typed result.
+    kinds = ["annotated.summarise", *["annotated.quote"] * is_reported]
+    assert sorted(message.hint.split("'")[1] for message in messages) == sorted(kinds)
+    assert all("Report" in message.msg and not message.is_serious() for message in messages)
 
 
 def test_direct_call_without_context_is_explained(shop):

@@ -29,6 +29,7 @@ DOCUMENTED = {
     "_asdict",
     "_exit",
     "_current_frames",
+    "_xoptions",
 }
 #: Internal although they have no underscore.
 UNDOCUMENTED = {

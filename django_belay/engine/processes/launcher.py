@@ -17,6 +17,7 @@ from django_belay._platform import channels, processes
 from django_belay.engine.processes.ipc import Channel
 from django_belay.engine.processes.parent_program import PROGRAM_VARIABLE, program
 from django_belay.engine.processes.programs import MARKER_VARIABLE, new_marker
+from django_belay.utils.interpreter import list_python_options
 
 #: Set in a subprocess if the project replaces threads with greenlets.
 GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
@@ -55,8 +56,7 @@ def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
     marker = new_marker()
     with child_socket:
         process = MarkedProcess(
-            # -P prevents files in the working directory from shadowing the modules that this process uses.
-            [sys.executable, "-P", *arguments, str(child_socket.fileno())],
+            [sys.executable, *list_python_options(), *arguments, str(child_socket.fileno())],
             pass_fds=[child_socket.fileno()],
             stdin=subprocess.DEVNULL,
             # Ctrl-C reaches the terminal's foreground process group. It must not kill the programs of jobs.

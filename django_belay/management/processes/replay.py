@@ -17,7 +17,7 @@ from django_belay._platform import processes
 from django_belay.contract.job import JSON
 from django_belay.engine.processes.launcher import child_environment, open_standard_files
 from django_belay.management import startup
-from django_belay.utils.interpreter import find_python
+from django_belay.utils.interpreter import find_python, list_python_options
 
 TIMEOUT_S: Final = 30.0
 
@@ -34,7 +34,7 @@ def replay_in_subprocess(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mappin
     with tempfile.TemporaryFile() as report_file:
         shared = processes.share_file(report_file.fileno())
         process = processes.start_detached(
-            [find_python(), "-P", "-m", __name__, str(job_id), str(shared)],
+            [find_python(), *list_python_options(), "-m", __name__, str(job_id), str(shared)],
             pass_fds=[shared],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

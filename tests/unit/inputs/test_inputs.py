@@ -7,9 +7,11 @@ import enum
 import functools
 import json
 import uuid
+from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NewType, NotRequired, TypedDict
 
 import pytest
@@ -160,6 +162,25 @@ def round_trip(annotation: Any, value: Any) -> Any:
 )
 def test_typed_argument_round_trip(annotation: Any, value: Any, encoded: Any) -> None:
     assert round_trip(annotation, value) == encoded
+
+
+@pytest.mark.parametrize(
+    ("abstract", "mutable", "value", "decoded"),
+    [
+        (Sequence[int], abc.MutableSequence[int], (2, 1), [2, 1]),
+        (abc.Collection[int], list[int], (2, 1), [2, 1]),
+        (abc.Iterable[int], list[int], (2, 1), [2, 1]),
+        (abc.Set[int], abc.MutableSet[int], frozenset({1}), {1}),
+        (Mapping[int, int], abc.MutableMapping[int, int], MappingProxyType({1: 2}), {1: 2}),
+    ],
+)
+def test_abstract_collection_accepts_a_read_only_value(
+    abstract: Any, mutable: Any, value: Any, decoded: Any
+) -> None:
+    found = codec(abstract).decode(stored(codec(abstract).encode((value,))))["value"]
+    assert (found, type(found)) == (decoded, type(decoded))
+    with pytest.raises(InvalidInput, match=f"got {type(value).__name__}"):
+        codec(mutable).encode((value,))
 
 
 @pytest.mark.parametrize(

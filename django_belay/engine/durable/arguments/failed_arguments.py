@@ -18,9 +18,11 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
+from django_belay.contract.json_value import DICT_TYPES
 from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
+from django_belay.inputs.signatures import read_signature
 from django_belay.records.job_log import LogMessage
 from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.utils.boundary import Real
@@ -67,7 +69,7 @@ def describe_arguments(invocation: Invocation, is_sensitive: IsSensitive = lambd
     function, args, kwargs, ignored = invocation
     parts = []
     try:
-        kwargs = inspect.signature(function).bind(*args, **kwargs).arguments
+        kwargs = read_signature(function).bind(*args, **kwargs).arguments
     except TypeError, ValueError:  # Without their names, any of the positional arguments may be a secret.
         parts = [f"<{type(value).__name__}>" for value in args]
     for name, value in kwargs.items():
@@ -102,7 +104,7 @@ def _describe(value: Any, depth: int) -> str:
 
 def _describe_container(value: Any, depth: int) -> str | None:
     cls = type(value)
-    if cls is dict:
+    if cls in DICT_TYPES:
         pairs = (f"{_describe(key, MAX_DEPTH)}: {_describe_named(key, value[key], depth)}" for key in value)
         return f"{{{_join(pairs)}}}"
     if cls in (list, tuple) and len(value) == 2 and _is_secret(value[0]):  # A header, for example.
