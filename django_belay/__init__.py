@@ -107,7 +107,7 @@ _LAZY = {
     "workflows": ["Workflow"],
 }
 # These modules are attributes of the package without an import of their own.
-_MODULES = ("approvals", "bulk", "failures", "problems", "queues", "schedules", "workflows")
+_MODULES = ("approvals", "bulk", "failures", "problems", "queues", "rates", "schedules", "workflows")
 _RENAMED = {"aget_job": "aget", "get_job": "get"}
 
 

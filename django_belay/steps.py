@@ -21,7 +21,7 @@ from django_belay.engine.caller import known_steps
 from django_belay.engine.caller.current import current_job_run, join_submitter
 from django_belay.engine.caller.file_types import file_types
 from django_belay.engine.caller.sequences import CallSequence, RunningStep, StepInfo, current_sequence
-from django_belay.engine.caller.step_definition import CostOption, StepDefinition, check_step_name
+from django_belay.engine.caller.step_definition import CostOption, Estimate, StepDefinition, check_step_name
 from django_belay.engine.caller.threads import find_starter
 from django_belay.engine.enqueueing.rows import Spawnable
 from django_belay.engine.options import Backoff
@@ -78,8 +78,9 @@ def step(
     give_up_on: _Errors = (),
     no_effect_on: _Errors = (),
     wait_in_place: Duration | None = None,
-    rate: str | None = None,
+    rate: str | Sequence[str] | None = None,
     rate_key: rate_options.RateKey = None,
+    estimate: Estimate = None,
     undo: Callable[..., Any] | None = None,
     undo_unfinished: bool = False,
 ) -> Callable[[F], F]: ...
@@ -104,9 +105,11 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       reporting it. ``result`` is then ``None``.
     - ``no_effect_on``: The exception classes that show that an attempt had no effect, such as a declined card. A
       call whose attempts all raised one of them is neither undone nor reported.
-    - ``rate``: The name of a limit in ``BELAY["RATES"]``. Each attempt waits until the limit has room.
-    - ``rate_key``: For a limit per key, the parameter that holds the key, or a callable that computes it from
+    - ``rate``: The name of a limit in ``BELAY["RATES"]``, or a list of names. Each attempt waits until all have room.
+    - ``rate_key``: For the limits per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
+    - ``estimate``: The ``Cost`` that counts against quotas of tokens and caps until the actual cost is known, or a
+      callable that computes it from the arguments. Defaults to a fixed ``cost``.
     - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
     - ``retry_for``: How long exceptions are retried, counted from the first. Use it in place of ``max_attempts``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 3.
@@ -132,8 +135,9 @@ def _decorate(
     cost: CostOption = None,
     atomic: bool = False,
     ignore_args: Collection[str] = (),
-    rate: str | None = None,
+    rate: str | Sequence[str] | None = None,
     rate_key: rate_options.RateKey = None,
+    estimate: Estimate = None,
     undo: Callable[..., Any] | None = None,
     undo_unfinished: bool = False,
     no_effect_on: _Errors = (),
@@ -152,7 +156,7 @@ def _decorate(
         raise ConfigurationError(f'{where}: cost must be a Cost, such as Cost(usd="0.40"), or a callable.')
     if unknown := ignored - signature.parameters.keys():
         raise ConfigurationError(f"{where}: ignore_args names the unknown parameter {min(unknown)!r}.")
-    rate_options.check_options(rate, rate_key, signature, where=where)
+    limits = rate_options.check_options(rate, rate_key, estimate, signature, where=where)
     name = function.__name__ if name is None else name
     check_step_name(name)
     allowed = (
@@ -163,6 +167,7 @@ def _decorate(
         "ignore_args",
         "rate",
         "rate_key",
+        "estimate",
         "undo",
         "undo_unfinished",
         "no_effect_on",
@@ -181,8 +186,9 @@ def _decorate(
         ignored=ignored,
         retries=retries,
         given=given,
-        rate=rate,
+        rate=limits,
         rate_key=rate_key,
+        estimate=estimate,
         undo=undo,
         undo_unfinished=undo_unfinished,
         no_effect_on=check_errors(f"{where}: no_effect_on", no_effect_on),

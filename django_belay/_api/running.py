@@ -10,7 +10,7 @@ from typing import Any
 from django_belay._api.divergences import accept as accept_divergence
 from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
-from django_belay._api.step_limit import get_limit
+from django_belay._api.step_limit import get_demand
 from django_belay._compat import django_values
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.contexts.async_context import get_async_context
@@ -81,13 +81,11 @@ def call_step(
             arguments = signature.bind(*args, **kwargs).arguments
     except TypeError:  # Another decorator may supply or consume arguments.
         arguments = {"*": args, **kwargs}
-    limit = None
-    if definition.rate is not None:
-        limit = get_limit(definition, job_run.services.options.rates, signature, arguments)
+    demand = get_demand(definition, job_run.services, arguments) if definition.rate else None
     try:
         fingerprints, objects = examine_arguments(job_run, arguments, ignored, django_values)
         invocation = definition.function, args, kwargs, ignored
-        call = step_call.identify(job_run, definition, invocation, fingerprints, objects, arguments, limit)
+        call = step_call.identify(job_run, definition, invocation, fingerprints, objects, arguments, demand)
     except Exception as failure:
         job_run.run.note_engine_error(failure)
         raise

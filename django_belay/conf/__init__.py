@@ -48,6 +48,7 @@ from django_belay.engine.options import (
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.cron import CATCH_UP, to_expression
 from django_belay.parsing.settings import Problem, Section, get_keys, setting
+from django_belay.records.quotas import Quota
 from django_belay.records.retention import RetentionPolicy
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow
@@ -179,7 +180,7 @@ def _clear_caches(*, setting: str, **_: Any) -> None:
         poke_policy.cache_clear()
         meta_sources.cache_clear()
         clock.cache_clear()
-    elif setting == "ADMINS":
+    elif setting in ("ADMINS", "TIME_ZONE"):
         get.cache_clear()
 
 
@@ -305,6 +306,9 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         has_default_alerts=has_default_alerts,
         **root.read(BaseSettings, **defaults),
     )
+    config = replace(
+        config, rates={name: tuple(map(_add_zone, quotas)) for name, quotas in config.rates.items()}
+    )
     _check_intervals(root, config)
     if config.alerts and is_strict:
         root.reject(
@@ -325,6 +329,10 @@ def _read_options[OptionsT](storage: Section, table: type[OptionsT]) -> OptionsT
     options = storage.section("OPTIONS")
     options.reject_unknown_keys(get_keys(table), code="E005")
     return table(**options.read(table))
+
+
+def _add_zone(quota: Quota) -> Quota:
+    return replace(quota, timezone=quota.timezone or settings.TIME_ZONE or "UTC") if quota.is_cap else quota
 
 
 def _read_journal(storage: Section) -> JournalOptions:

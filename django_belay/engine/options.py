@@ -7,32 +7,34 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta, tzinfo
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
+from zoneinfo import ZoneInfo
 
 from django_belay import parsing
 from django_belay.contract import queue_opts
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.encryption import Key
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import MAX_DEPTH
+from django_belay.contract.money import MAX_BIGINT, to_micros
 from django_belay.contract.notification import NotifyMode
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.engine.run import KeyFunction
 from django_belay.parsing.durations import Duration, as_delays
 from django_belay.parsing.settings import Section, setting
+from django_belay.records.quotas import RESETS, Quota
 from django_belay.records.retention import RetentionPolicy
 from django_belay.utils import cpus
 
 Backoff: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 MetaSource: TypeAlias = Callable[[], Mapping[str, JSON]]
 #: The quotas of a limit in ``RATES``. There is at least one, and they agree on ``per_key``.
-Quotas: TypeAlias = tuple[Rate, ...]
+Quotas: TypeAlias = tuple[Quota, ...]
 
 NOTIFY_MODES = ("auto", "always", "off")
 MAX_RATE_NAME = 100
-_RATE_KEYS = ("allowed", "period", "per_key")
-_INVALID_RATE = Rate(allowed=1, period_s=1)  # Replaces a limit that is reported as an error.
+_INVALID_RATE = Quota(allowed=1, period_s=1)  # Replaces a limit that is reported as an error.
 DEFAULT_STEP_OPTIONS: Mapping[str, Any] = {"max_attempts": 3, "wait_in_place": 5.0}
 DEFAULT_RETENTION = RetentionPolicy(
     {"succeeded": timedelta(days=1), "failed": timedelta(days=7), "cancelled": timedelta(days=7)},
@@ -121,14 +123,18 @@ def _read_quotas(entries: Section, name: str) -> Quotas:
         return quotas
     if not quotas:
         entries.reject_value(name, value, 'List at least one quota, as in ["3/s", "60/h"].')
-    elif len({quota.period_s for quota in quotas}) < len(quotas):
-        entries.reject(name, "has two quotas with the same period", "Keep only the lower one.")
+    elif len(quotas) > 1 and any(quota.is_cap for quota in quotas):
+        entries.reject(
+            name, "has a cap among other quotas", "Give the cap its own name, and list both on the step."
+        )
+    elif len({(quota.unit, quota.period_s) for quota in quotas}) < len(quotas):
+        entries.reject(name, "has two quotas with the same period and unit", "Keep only the lower one.")
     elif len({quota.per_key for quota in quotas}) > 1:
         entries.reject(name, "is only partly per key", 'Set "per_key" on all of its quotas or on none.')
     return quotas or (_INVALID_RATE,)
 
 
-def _read_rate(entries: Section, name: str | int, value: object) -> Rate:
+def _read_rate(entries: Section, name: str | int, value: object) -> Quota:
     try:
         if not isinstance(value, str | Mapping):
             raise parsing.ParseError('Use a rate such as "10/s", or {"allowed": 10, "period": 1}.')
@@ -136,16 +142,60 @@ def _read_rate(entries: Section, name: str | int, value: object) -> Rate:
     except parsing.ParseError as error:
         entries.reject_value(name, value, str(error))
         return _INVALID_RATE
-    entry.reject_unknown_keys(_RATE_KEYS)
-    opts, findings = queue_opts.parse(
-        {"rate": {key: entry.values[key] for key in _RATE_KEYS if key in entry.values}}
-    )
+    if "usd" in entry.values or "resets" in entry.values:
+        return _read_cap(entry)
+    if "running" in entry.values:
+        entry.reject_unknown_keys(("running", "per_key"))
+        running = entry.integer("running", 1) or 1
+        return Quota(unit="running", allowed=running, per_key=entry.flag("per_key", False))
+    if "tokens" not in entry.values:
+        return _read_window(entry, "allowed", entry.values.get("allowed"))
+    return replace(_read_window(entry, "tokens", entry.integer("tokens", 1)), unit="tokens")
+
+
+def _read_window(entry: Section, key: str, allowed: object) -> Quota:
+    """Read a quota that has a period, and whose amount is under ``key``."""
+    entry.reject_unknown_keys((key, "period", "per_key"))
+    values = {name: entry.values[name] for name in ("period", "per_key") if name in entry.values}
+    if "period" not in values:
+        entry.reject("period", "is missing", 'Use seconds, or a duration such as "1m".')
+        return _INVALID_RATE
+    opts, findings = queue_opts.parse({"rate": {**values, "allowed": allowed}})
     for finding in findings:
         entry.reject(finding.path[-1], finding.message, finding.hint)
-    rate = opts.limits.rate or _INVALID_RATE
+    if (rate := opts.limits.rate) is None:
+        return _INVALID_RATE
     if not rate.allowed:
         entry.reject_value("allowed", 0, "Allow at least one call. To stop jobs, pause their queue.")
-    return replace(rate, strict=True)
+    return Quota(allowed=rate.allowed or 1, period_s=rate.period_s, per_key=rate.per_key)
+
+
+def _read_cap(entry: Section) -> Quota:
+    """Read a cap. Without a ``timezone``, ``conf`` gives it that of the project."""
+    unit: Literal["usd", "tokens"] = "tokens" if "tokens" in entry.values else "usd"
+    entry.reject_unknown_keys((unit, "resets", "timezone", "per_key"))
+    allowed = 0
+    if unit not in entry.values:
+        entry.reject(unit, "is missing", 'A cap needs an amount in "usd" or "tokens".')
+    elif unit == "tokens":
+        allowed = entry.integer(unit, 0, minimum=0, maximum=MAX_BIGINT) or 0
+    else:
+        try:
+            allowed = to_micros(entry.values[unit])
+        except ValueError as error:
+            entry.reject_value(unit, entry.values[unit], str(error))
+    if "resets" not in entry.values:
+        entry.reject("resets", "is missing", 'Use "daily" or "monthly".')
+    zone = entry.parse("timezone", parsing.parse_zone, None)
+    if not isinstance(zone, ZoneInfo | None):
+        entry.reject_value("timezone", zone, "Use an IANA name such as 'Europe/Berlin'.")
+    return Quota(
+        unit=unit,
+        allowed=allowed,
+        resets=entry.choice("resets", "monthly", RESETS),
+        timezone=zone.key if isinstance(zone, ZoneInfo) else "",
+        per_key=entry.flag("per_key", False),
+    )
 
 
 def _read_encryption_keys(root: Section, key: str, default: tuple[Key, ...]) -> tuple[Key, ...]:

@@ -434,7 +434,7 @@ def _queue_link(queue: QueueMetrics) -> Link:
 
 def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
     for usage in metrics.step_rates:
-        period = timedelta(seconds=min(rate.period_s for rate in usage.used))
+        period = timedelta(seconds=min((rate.period_s for rate in usage.used), default=0))
         if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
             text = _("Rate limit %(name)s has a backlog of %(duration)s (waiting jobs: %(count)s).")
             values = {"duration": format_duration(usage.backlog), "count": format_number(usage.waiting)}

@@ -12,10 +12,10 @@ from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Substr
 
 from django_belay import conf
-from django_belay.contract.admission import Rate
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
 from django_belay.problems import legacy
+from django_belay.records.quotas import Quota
 from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import StepLimit, get_first_ticket_key
@@ -35,7 +35,7 @@ class RateUsage:
     """
 
     name: str
-    used: Mapping[Rate, int]
+    used: Mapping[Quota, int]
     waiting: int
     backlog: timedelta
     paused_keys: int
@@ -66,17 +66,17 @@ def _get_signals(scope: str) -> QuerySet[Signal]:
     return Signal.objects.using(stored_jobs().db).filter(scope=scope).order_by()
 
 
-def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Rate]]:
+def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Quota]]:
     lines = _get_signals(LINE_SCOPE).exclude(payload__name__in=names)
-    removed: dict[str, Sequence[Rate]] = {}
+    removed: dict[str, Sequence[Quota]] = {}
     for line in filter(None, lines.values_list("payload", flat=True)):
         limit = StepLimit.from_signature(line["name"], line["signature"], line["key_hash"])
-        removed[limit.name] = [replace(quota.rate, per_key=limit.is_per_key) for quota in limit.quotas]
+        removed[limit.name] = [replace(quota, per_key=limit.is_per_key) for quota in limit.quotas]
     return removed
 
 
-def _count_used(quota: StepLimit, now: datetime) -> int:
-    slice_prefix, current_slice = quota.get_slice(now)
+def _count_used(limit: StepLimit, quota: Quota, now: datetime) -> int:
+    slice_prefix, current_slice = limit.get_slice(quota, now)
     slices = RateWindow.objects.using(stored_jobs().db).filter(
         bucket__startswith=slice_prefix, window_start__range=(to_ms(now) + 1, current_slice), count__gt=0
     )
@@ -84,7 +84,7 @@ def _count_used(quota: StepLimit, now: datetime) -> int:
     return by_key.values_list("units", flat=True).first() or 0
 
 
-def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
+def _read_limit(name: str, rates: Sequence[Quota], now: datetime) -> RateUsage:
     limit = StepLimit.from_rates(name, rates, "")
     rows = RateWindow.objects.using(stored_jobs().db)
     tickets = rows.filter(bucket__startswith=limit.ticket_bucket, window_start__gte=get_first_ticket_key(now))
@@ -94,7 +94,7 @@ def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
         for bucket, until in paused.values_list("bucket").annotate(Max("window_start"))
     }
     parked = _count_parked(name)
-    used = {rate: _count_used(StepLimit.from_rates(name, [rate], ""), now) for rate in rates}
+    used = {rate: _count_used(limit, rate, now) for rate in rates if rate.period_s}
     ends = [pauses.get(key, now) + _estimate_backlog(used, count) for key, count in parked.items()]
     return RateUsage(
         name=name,
@@ -106,7 +106,7 @@ def _read_limit(name: str, rates: Sequence[Rate], now: datetime) -> RateUsage:
     )
 
 
-def _estimate_backlog(used: Mapping[Rate, int], calls: int) -> timedelta:
+def _estimate_backlog(used: Mapping[Quota, int], calls: int) -> timedelta:
     """Return the time for some calls at the pace of the slowest quota that has no room for them all."""
     paces = (rate.period_s / rate.allowed for rate, count in used.items() if count + calls > rate.allowed)
     return timedelta(seconds=calls * max(paces, default=0))

@@ -25,7 +25,7 @@ class Lifetime(Enum):
     UNFINISHED = "Its job is unfinished or can be retried"
     RECIPIENT = "A job that is unfinished or can be retried can receive it"
     TTL = "It is newer than `SIGNAL_TTL`"
-    LINE = "No worker has removed it from the line"
+    LINE = "No worker has removed it"
     LIMIT = "It counts toward a rate limit"
     QUEUE = "Its queue has the option"
     ALWAYS = "The database exists"
@@ -165,6 +165,12 @@ ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django
 THROTTLED = _step(
     "$throttled:<call>:<n>", "The job parked to wait for a step's rate limit.", _HIDDEN, _NOT_FORKED
 )
+UNCONFIRMED = _step(
+    "$unconfirmed:<call>:<time>",
+    "The job was frozen after a call had waited at a cap for over a day.",
+    _HIDDEN,
+    _NOT_FORKED,
+)
 FREE_RETRY = _step(
     "$free_retry<suffix>",
     "A `RetryAfter` has snoozed the job. Later ones are numbered `:2`, `:3` and so on.",
@@ -263,6 +269,9 @@ LINE_SCOPE = _scope(
 DUE_SCOPE = _scope(
     "$rate_due", "An index of those lines by when to wake jobs, on PostgreSQL.", kept=Lifetime.LINE
 )
+HOLD_SCOPE = _scope(
+    "$running:<limit>:<key>", "A running call under a quota of running calls or a cap.", kept=Lifetime.LINE
+)
 BOOKING_SCOPE = _scope("$booking", "The last time that a worker of 1.2 booked under a step's rate limit.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope(
@@ -276,7 +285,7 @@ ADDED_KEY = _meta("$budget_added", "True if a retry has added `$budget_shared`."
 ANCESTORS_KEY = _meta("$budget_ancestors", "The IDs of the jobs whose budgets include this one.", _NOT_FORKED)
 UNDOING_KEY = _meta(
     "$budget_undoing",
-    "True if a cleanup spawned the job, so budgets stop only its paid steps.",
+    "True if a cleanup spawned the job, so budgets stop only its paid steps, and caps none.",
     _HIDDEN,
     _NOT_FORKED,
 )

@@ -28,6 +28,7 @@ from django_belay.records.reserved import (
     RULES,
     SHARING,
     THROTTLED,
+    UNCONFIRMED,
 )
 from django_belay.records.step_history import read_header_rules
 
@@ -46,7 +47,7 @@ SCHEDULE: Final = "schedule"
 #: The OpenTelemetry middleware gives the job the baggage in its ``meta``.
 BAGGAGE: Final = "baggage"
 
-_UNRELATED_TO_CODE: Final = (ATTEMPT_STEP, CLEANUP, FREE_RETRY, SHARING, THROTTLED)
+_UNRELATED_TO_CODE: Final = (ATTEMPT_STEP, CLEANUP, FREE_RETRY, SHARING, THROTTLED, UNCONFIRMED)
 
 
 def is_call(name: str) -> bool:

@@ -1,17 +1,21 @@
-"""The stored state of the rate limits of steps, and the arithmetic that says when one has room.
+"""The stored state of the limits of steps, and the arithmetic that says when one has room.
 
-Each limit has three kinds of records, and a limit per key has them for each key:
+A limit has these records, and a limit per key has them for each key:
 
-- *Slices* count the calls, as for a queue's strict limit. They alone keep the calls within the limit. A limit
-  with several *quotas* has slices for each period, and a call is added to all of them or to none.
+- *Slices* count the calls or tokens of each quota that has a period, as for a queue's strict limit.
+- A *hold* stands for a running call, under a quota of running calls or a cap. It has the call's estimate, and counts
+  only while its job has the lease under which it was taken.
+- A cap has a row for its usage in each period, and one for any amount that replaces that of the settings.
 - A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
-- A *ticket* gives a waiting caller its place. A call may start only if that leaves a unit for each earlier ticket.
+- A *ticket* gives a waiting caller its place. A call may start only if that leaves room for each earlier ticket.
   A ticket's number is a time in microseconds. Its ``count`` is the number of seconds after that time at which it
   expires, and its *key*, the ``window_start``, is the time at which it does. A reader can therefore skip old rows.
+  A row with the same key in ``amount_bucket`` has the caller's estimate.
 
+A call's *amount* is its estimate in the limit's unit: dollars under a cap of dollars, and otherwise tokens.
 A job that parks gives up its ticket for a place in the limit's line (``records.step_lines``).
 
-PostgreSQL evaluates the same rules in ``take_step_unit.sql``.
+PostgreSQL reads a ``Refusal`` in ``_limit_states.sql``, and repeats ``has_room()`` in ``take_step_unit.sql``.
 """
 
 from __future__ import annotations
@@ -19,55 +23,76 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final
 
-from django_belay.contract.admission import Rate
-from django_belay.records.reserved import PAUSE, TICKET
+from django_belay.contract.admission import MAX_COUNT, Rate
+from django_belay.records.quotas import CapUsage, Quota
+from django_belay.records.reserved import HOLD_SCOPE, PAUSE, TICKET
 from django_belay.records.slices import ReadCounts, Slices, from_ms, get_margin, hash_key, to_ms
 
 #: A step that waits in place renews its ticket this often. A ticket that misses two renewals expires.
 RENEWAL: Final = timedelta(seconds=1)
+#: The time that is allowed for a running call to end, since nothing says when it will.
+CALL_TIME: Final = timedelta(minutes=1)
 _NO_KEY: Final = hash_key("")
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class StepLimit:
-    """An entry of ``RATES``, for one key. With an empty ``key_hash``, its names are the prefixes of all keys'.
-
-    Attributes:
-        others: The ``allowed`` and ``period_s`` of any further quotas. The limit's own are those of the slowest.
-    """
+    """An entry of ``RATES``, for one key. With an empty ``key_hash``, its names are the prefixes of all keys'."""
 
     name: str
-    allowed: int
-    period_s: int
     key_hash: str
-    others: tuple[tuple[int, int], ...] = ()
+    quotas: tuple[Quota, ...]
 
     @classmethod
-    def from_rates(cls, name: str, rates: Sequence[Rate], key_hash: str) -> StepLimit:
-        slowest, *rest = sorted(rates, key=lambda rate: (rate.allowed / rate.period_s, rate.period_s))
-        others = tuple((rate.allowed, rate.period_s) for rate in rest)
-        return cls(
-            name=name, allowed=slowest.allowed, period_s=slowest.period_s, key_hash=key_hash, others=others
-        )
+    def from_rates(cls, name: str, quotas: Sequence[Quota], key_hash: str) -> StepLimit:
+        """Return a limit whose first quota is the slowest one of calls, or else that of running calls."""
+
+        def get_order(quota: Quota) -> tuple[str, float, int]:
+            return quota.unit, quota.allowed / (quota.period_s or 1), quota.period_s
+
+        ordered = (replace(quota, per_key=False) for quota in sorted(quotas, key=get_order))
+        return cls(name=name, key_hash=key_hash, quotas=tuple(ordered))
 
     @classmethod
     def from_signature(cls, name: str, signature: str, key_hash: str) -> StepLimit:
         """Return the limit that has this ``signature``."""
-        pairs = (part.split("/") for part in signature.split(","))
-        return cls.from_rates(name, [Rate(allowed=int(a), period_s=int(p)) for a, p in pairs], key_hash)
+        return cls.from_rates(name, [Quota.parse(part) for part in signature.split(",")], key_hash)
 
     @property
-    def quotas(self) -> list[StepLimit]:
-        """A limit for each quota, starting with the slowest. They share their tickets and pauses."""
-        if not self.others:
-            return [self]
-        pairs = ((self.allowed, self.period_s), *self.others)
-        return [replace(self, allowed=allowed, period_s=period_s, others=()) for allowed, period_s in pairs]
+    def windows(self) -> list[Quota]:
+        """The quotas that slices count."""
+        return [quota for quota in self.quotas if quota.period_s]
+
+    @property
+    def cap(self) -> Quota | None:
+        return next((quota for quota in self.quotas if quota.is_cap), None)
+
+    @property
+    def max_running(self) -> int | None:
+        return next((quota.allowed for quota in self.quotas if quota.unit == "running"), None)
+
+    @property
+    def has_holds(self) -> bool:
+        return any(not quota.period_s for quota in self.quotas)
+
+    @property
+    def has_amounts(self) -> bool:
+        return any(quota.unit in ("tokens", "usd") for quota in self.quotas)
+
+    @property
+    def allowed(self) -> int:
+        """The most calls that can start together, as far as the first quota says."""
+        return self.quotas[0].allowed if self.quotas[0].unit in ("calls", "running") else MAX_COUNT
+
+    @property
+    def cycle(self) -> timedelta:
+        """The longest time until that many more can start."""
+        return self.get_cycle(self.quotas[0])
 
     @property
     def is_per_key(self) -> bool:
@@ -80,7 +105,7 @@ class StepLimit:
     @property
     def signature(self) -> str:
         """A text that changes with any of the quotas."""
-        return ",".join(f"{quota.allowed}/{quota.period_s}" for quota in self.quotas)
+        return ",".join(quota.signature for quota in self.quotas)
 
     @property
     def pause_bucket(self) -> str:
@@ -92,99 +117,178 @@ class StepLimit:
         return f"{TICKET}2:{self.identity}"
 
     @property
-    def rate(self) -> Rate:
-        return Rate(allowed=self.allowed, period_s=self.period_s, resource=f"step:{self.name}", strict=True)
+    def amount_bucket(self) -> str:
+        return f"{TICKET}amount:{self.identity}"
 
     @property
-    def cycle(self) -> timedelta:
-        """The longest time for which a unit counts: the period, the width of a slice and the margins."""
-        return timedelta(seconds=self.period_s * 1.01) + get_margin(self.rate) * 1.5
+    def hold_scope(self) -> str:
+        return HOLD_SCOPE + self.identity
 
-    def get_slice(self, taken_at: datetime) -> tuple[str, int]:
-        """Return the ``bucket`` and ``window_start`` of the row that counts a unit of the slowest quota."""
-        slices = Slices(self.rate, "", taken_at + get_margin(self.rate) / 2)
+    def get_amount(self, cost: LimitedCall | CapUsage) -> int:
+        if not self.has_amounts:
+            return 0
+        return cost.usd_micros if self.quotas[0].unit == "usd" else cost.tokens
+
+    def get_rate(self, quota: Quota) -> Rate:
+        resource = f"{'step' if quota.unit == 'calls' else 'step-tokens'}:{self.name}"
+        return Rate(allowed=quota.allowed, period_s=quota.period_s, resource=resource, strict=True)
+
+    def get_cycle(self, quota: Quota) -> timedelta:
+        """Return the longest time for which a unit counts: the period, the width of a slice and the margins."""
+        if not quota.period_s:
+            return CALL_TIME
+        return timedelta(seconds=quota.period_s * 1.01) + get_margin(self.get_rate(quota)) * 1.5
+
+    def get_slice(self, quota: Quota, taken_at: datetime) -> tuple[str, int]:
+        """Return the ``bucket`` and ``window_start`` of the row that counts a unit."""
+        rate = self.get_rate(quota)
+        slices = Slices(rate, "", taken_at + get_margin(rate) / 2)
         return slices.slice_prefix + self.key_hash, slices.slice
 
-    def list_slices(self, taken_at: datetime) -> list[tuple[str, int]]:
-        """Return the same for each quota."""
-        return [quota.get_slice(taken_at) for quota in self.quotas]
+    def get_slice_range(self, quota: Quota, now: datetime) -> tuple[int, int]:
+        return Slices(self.get_rate(quota), "", now).slice_range
 
-    def get_slice_range(self, now: datetime) -> tuple[int, int]:
-        return Slices(self.rate, "", now).slice_range
+    def list_slices(self, unit: str, taken_at: datetime) -> list[tuple[str, int]]:
+        """Return the result of ``get_slice()`` for each quota of calls, or of tokens."""
+        return [self.get_slice(quota, taken_at) for quota in self.windows if quota.unit == unit]
 
-    def list_ranges(self, now: datetime) -> list[tuple[str, int, int]]:
-        """Return the ``bucket`` and the first and last ``window_start`` of the rows that ``read_refusal()`` needs."""
-        slices = [(quota.get_slice(now)[0], *quota.get_slice_range(now)) for quota in self.quotas]
-        return [
-            (self.ticket_bucket, get_first_ticket_key(now), sys.maxsize),
-            (self.pause_bucket, to_ms(now) + 1, sys.maxsize),
-            *slices,
-        ]
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class LimitedCall:
+    """What a call asks of its limits.
+
+    Attributes:
+        run: The ``leased_by`` of its job.
+        hold: The name of its holds.
+        enclosing: The holds of the steps around it, whose estimates don't count against it.
+        has_turn: Whether it need not leave room for the estimates at the front of a line.
+    """
+
+    job_id: int = 0
+    run: str = ""
+    hold: str = ""
+    usd_micros: int = 0
+    tokens: int = 0
+    enclosing: tuple[str, ...] = ()
+    has_turn: bool = True
+
+    def leaves_room(self, limit: StepLimit) -> bool:
+        """Return whether the estimates at the front of a line count. Under a cap, no estimate needs any room."""
+        return limit.has_amounts and not (self.has_turn or limit.cap)
+
+    def list_uncounted(self, limit: StepLimit) -> list[str]:
+        """Return the holds to ignore. They include its own, in case the response to an earlier try was lost."""
+        return [self.hold, *self.enclosing] if limit.cap else [self.hold]
+
+    def build_hold(self, limit: StepLimit) -> dict[str, int | str]:
+        return {"job": self.job_id, "run": self.run, "amount": limit.get_amount(self)}
+
+
+#: A call that has no estimate, and whose limits have no holds.
+PLAIN_CALL: Final = LimitedCall()
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Refusal:
-    """The state of a limit that has no unit for a caller. Times are Unix times in milliseconds.
+    """The state in which a caller finds a limit. Times are Unix times in milliseconds.
 
     Attributes:
-        slices: When each slice of the slowest quota stops counting, and its units, in that order of time.
+        name: The name of the limit.
+        slices: For each quota's signature, when each slice stops counting and its units, in that order of time.
         ahead: The number of earlier tickets.
+        ahead_amount: Their amounts, and that at the front of the line unless the caller has its turn.
         paused_until: The end of the pause, or 0.
-        others: The slices of any further quotas.
+        running: The number of holds.
+        running_amount: Their amounts.
+        spent: A cap's usage in the current period.
+        own_cap: The amount that replaces a cap's for this key, if any.
     """
 
-    slices: list[tuple[int, int]]
-    ahead: int
-    paused_until: int
-    others: tuple[list[tuple[int, int]], ...] = ()
+    name: str
+    slices: Mapping[str, list[tuple[int, int]]] = field(default_factory=dict)
+    ahead: int = 0
+    ahead_amount: int = 0
+    paused_until: int = 0
+    running: int = 0
+    running_amount: int = 0
+    spent: int = 0
+    own_cap: int | None = None
 
     def without_tickets(self) -> Refusal:
-        return replace(self, ahead=0)
+        return replace(self, ahead=0, ahead_amount=0)
 
-    def has_room(self, limit: StepLimit) -> bool:
-        """Return whether a call could start now, after one for each earlier ticket."""
-        return not self.paused_until and all(
-            sum(count for _, count in slices) + self.ahead < quota.allowed
-            for quota, slices in self._pair(limit)
+    def get_allowed(self, quota: Quota) -> int:
+        return quota.allowed if self.own_cap is None else self.own_cap
+
+    def get_used(self, quota: Quota) -> int:
+        """Return the units that count against a quota, including the estimates of running calls."""
+        if quota.is_cap:
+            return self.spent + self.running_amount
+        if quota.unit == "running":
+            return self.running
+        return sum(count for _, count in self.slices.get(quota.signature, ()))
+
+    def find_blocking(self, limit: StepLimit, amount: int = 0) -> Quota | None:
+        """Return the first quota that has no room for a call, after the earlier tickets."""
+        return next((quota for quota in limit.quotas if self._count_missing(quota, 1, amount) > 0), None)
+
+    def has_room(self, limit: StepLimit, amount: int = 0) -> bool:
+        return not self.paused_until and self.find_blocking(limit, amount) is None
+
+    def is_held(self, limit: StepLimit) -> bool:
+        """Return whether a call must wait for other calls to end, which they can do at any time."""
+        return any(
+            not quota.period_s and not self._is_spent(quota) and self._count_missing(quota, 1, 0) > 0
+            for quota in limit.quotas
         )
 
-    def find_room(self, limit: StepLimit, units: int, now: datetime) -> datetime:
-        """Return when the limit will have room for ``units`` calls, after one for each earlier ticket."""
-        times = []
-        for quota, slices in self._pair(limit):
-            cycles, position = divmod(self.ahead + units - 1, quota.allowed)
-            free = quota.allowed - sum(count for _, count in slices)
-            free_at = 0
-            for expires_at, count in slices:
+    def find_room(self, limit: StepLimit, units: int, now: datetime, amount: int = 0) -> datetime:
+        """Return when the limit will have room for ``units`` calls with this total amount, after the earlier tickets.
+
+        If other calls must end first, this is only a time to look again.
+        """
+        start = max(now, from_ms(self.paused_until))
+        times = [start]
+        for quota in limit.quotas:
+            if self._count_missing(quota, units, amount) <= 0:
+                continue
+            if quota.is_cap:
+                times.append(quota.get_period_end(now) if self._is_spent(quota) else now + RENEWAL)
+                continue
+            cycles, position = divmod(self._count_needed(quota, units, amount) - 1, quota.allowed)
+            free, free_at = quota.allowed - self.get_used(quota), start if quota.period_s else now + RENEWAL
+            for expires_at, count in self.slices.get(quota.signature, ()):
                 if free > position:
                     break
                 free += count
-                free_at = expires_at
-            times.append(max(now, from_ms(max(free_at, self.paused_until))) + cycles * quota.cycle)
+                free_at = from_ms(expires_at)
+            times.append(max(start, free_at) + cycles * limit.get_cycle(quota))
         return max(times)
 
-    def _pair(self, limit: StepLimit) -> Iterator[tuple[StepLimit, list[tuple[int, int]]]]:
-        return zip(limit.quotas, (self.slices, *self.others), strict=True)
+    def _is_spent(self, quota: Quota) -> bool:
+        return quota.is_cap and self.spent >= self.get_allowed(quota)
+
+    def _count_needed(self, quota: Quota, units: int, amount: int) -> int:
+        if quota.unit in ("calls", "running"):
+            return self.ahead + units
+        return self.ahead_amount + (1 if quota.is_cap else count_needed_tokens(quota, amount))
+
+    def _count_missing(self, quota: Quota, units: int, amount: int) -> int:
+        return self.get_used(quota) + self._count_needed(quota, units, amount) - self.get_allowed(quota)
 
 
-def get_signatures(rates: Mapping[str, Sequence[Rate]]) -> dict[str, str]:
+def count_needed_tokens(quota: Quota, amount: int) -> int:
+    """Return the room that an estimate needs. An oversized one needs the whole quota, and none needs a token."""
+    return min(max(amount, 1), quota.allowed)
+
+
+def get_signatures(rates: Mapping[str, Sequence[Quota]]) -> dict[str, str]:
     """Return the signature of each limit in ``RATES``."""
     return {name: StepLimit.from_rates(name, quotas, "").signature for name, quotas in rates.items()}
 
 
 def get_pause_prefix(name: str) -> str:
     return f"{PAUSE}{json.dumps(name)}:"
-
-
-def read_refusal(
-    limit: StepLimit, read: ReadCounts, ticket: int, now: datetime, replaces: int = 0
-) -> Refusal:
-    """Return the state that the holder of a ticket finds, whether or not there is room."""
-    ahead = sum(other < ticket and other != replaces for other in read_tickets(limit, read, now).values())
-    paused_until = max(read(limit.pause_bucket, to_ms(now) + 1, sys.maxsize), default=0)
-    counts = (read(quota.get_slice(now)[0], *quota.get_slice_range(now)) for quota in limit.quotas)
-    slices, *others = (sorted((end, count) for end, count in one.items() if count > 0) for one in counts)
-    return Refusal(slices=slices, ahead=ahead, paused_until=paused_until, others=tuple(others))
 
 
 def read_tickets(limit: StepLimit, read: ReadCounts, now: datetime) -> dict[int, int]:

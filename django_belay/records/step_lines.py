@@ -230,13 +230,16 @@ def get_last_name(prefix: str) -> str:
 
 
 def build_waiter(
-    ready_at: datetime, leased_by: str | None, units: int, place: datetime | None = None
+    ready_at: datetime, leased_by: str | None, units: int, place: datetime | None = None, *, amount: int = 0
 ) -> dict[str, JSON]:
     """Return the payload for a run that is about to park until ``ready_at``, and may then make ``units`` calls.
 
     ``place`` is the time that orders the job in its queue when it is woken. By default, that is when it began to wait.
+    ``amount`` is the estimate of its next call.
     """
     waiter: dict[str, JSON] = {"until": to_ms(ready_at), "run": leased_by, "units": units}
+    if amount:
+        waiter["amount"] = amount
     return waiter if place is None else {**waiter, "place": to_ms(place)}
 
 

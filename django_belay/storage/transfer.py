@@ -20,7 +20,7 @@ from django_belay.exceptions import StorageError
 Row: TypeAlias = dict[str, JSON]
 
 #: The tables in export and import order. Jobs must come first.
-TABLES: Final = ("jobs", "steps", "events", "signals", "rate", "queues", "crons", "slots")
+TABLES: Final = ("jobs", "steps", "events", "signals", "rate", "queues", "crons", "slots", "usage")
 
 #: The timestamp columns of each table.
 TIMESTAMP_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -32,6 +32,7 @@ TIMESTAMP_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     "queues": ("updated_at",),
     "crons": ("updated_at",),
     "slots": ("slot", "fired_at"),
+    "usage": (),
 }
 #: Columns that hold bytes, by table.
 BYTES_COLUMNS: Final[Mapping[str, str]] = {"jobs": "result", "steps": "value"}

@@ -179,7 +179,7 @@ def _check_header(path: Path, line: dict[str, Any]) -> dict[str, Any]:
             f"{path} has format version {line.get('version')!r}, but only version {VERSION} is supported. "
             "Import it with the django_belay release that exported it."
         )
-    return line
+    return {**line, "counts": {"usage": 0, **line["counts"]}}  # Releases up to 2.0 had no such table.
 
 
 def _get_table(path: Path, number: int, line: dict[str, Any]) -> str:

@@ -18,6 +18,7 @@ from django_belay._api.async_wrappers import make_async
 from django_belay._api.results import this_thread
 from django_belay._api.run_signals import project_hooks
 from django_belay.contract.job import Job
+from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ACCIDENT, Failed, Frozen, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, can_write, storage_for_drain
@@ -42,7 +43,7 @@ from django_belay.exceptions import (
 from django_belay.queues import QueueInfo
 from django_belay.records.encrypted_errors import decrypt_errors
 from django_belay.records.reports import decode_reports
-from django_belay.records.reserved import MISSED_UNDOS_SCOPE
+from django_belay.records.reserved import IN_LINE, MISSED_UNDOS_SCOPE
 from django_belay.records.step_history import find_foreign_step
 from django_belay.records.turns import Turns
 from django_belay.registry import registry
@@ -357,6 +358,10 @@ class _Drain:
         for run in self._runs[first:]:
             self._raise_if_needed(run)
 
+    def _has_been_in_line(self, job: Job) -> bool:
+        """With a frozen clock, a job that a limit wakes at once has the row of a first run."""
+        return bool(self._services.options.rates and self._storage.find_signal([job_scope(job.id)], IN_LINE))
+
     def _execute(self, job: Job, now: datetime) -> bool:
         """Run a job, and return whether its outcome was stored."""
         try:
@@ -365,7 +370,7 @@ class _Drain:
             self._error = error
             prepared = build_start_failure(self._services, job, error, now=now)
         if isinstance(prepared, Run):
-            prepared.is_first &= not self._interruptions.counts
+            prepared.is_first &= not (self._interruptions.counts or self._has_been_in_line(job))
             with (
                 emulate_autocommit() as self._end_transactions,
                 patch.object(this_thread, "run_due_jobs", self._run_while_blocked),

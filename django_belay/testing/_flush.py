@@ -15,7 +15,7 @@ TRUNCATE_SQL = """
 SET lock_timeout = '20s';
 TRUNCATE belay_jobs, belay_steps, belay_events, belay_signals, belay_rate, belay_queues, belay_crons,
          belay_x_nodes, belay_x_cron_slots, belay_x_waiters, belay_x_queues, belay_x_queue_pauses, belay_x_crons,
-         belay_x_rollups, belay_x_rollup_writers;
+         belay_x_rollups, belay_x_rollup_writers, belay_x_usage;
 RESET lock_timeout
 """
 

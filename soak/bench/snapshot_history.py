@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 
 from django_belay.records import step_lines
+from django_belay.records.quotas import Quota
 from django_belay.records.slices import hash_key
 from django_belay.records.step_limits import StepLimit, make_ticket
 
@@ -105,7 +106,7 @@ def add_history(connection: psycopg.Connection[Any], workload: str, count: int) 
 
 def _list_waiters(count: int) -> dict[str, Any]:
     """Return the places and tickets of jobs that have each parked once for the limit."""
-    limit = StepLimit(name="bench", allowed=1, period_s=1, key_hash=hash_key(""))
+    limit = StepLimit(name="bench", key_hash=hash_key(""), quotas=(Quota(allowed=1, period_s=1),))
     group, start = step_lines.get_group(limit.key_hash, "bench", 0, ""), datetime.now(UTC) - AGE
     times = [start + timedelta(milliseconds=number) for number in range(count)]
     return {

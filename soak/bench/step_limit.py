@@ -65,6 +65,7 @@ def extend_line(numbers: range, tenants: int) -> None:
     from django_belay.contract.job import NewJob
     from django_belay.db import storage_for_client
     from django_belay.records import step_lines
+    from django_belay.records.quotas import Quota
     from django_belay.records.slices import hash_key
     from django_belay.records.step_limits import StepLimit
     from soak.bench.limited_jobs import limited
@@ -73,7 +74,7 @@ def extend_line(numbers: range, tenants: int) -> None:
         storage_for_client().storage,
         datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1),
     )
-    limit = StepLimit(name="bench", allowed=1, period_s=86_400, key_hash=hash_key(""))
+    limit = StepLimit(name="bench", key_hash=hash_key(""), quotas=(Quota(allowed=1, period_s=86_400),))
     until = now + timedelta(days=1)
     inputs = [{"tenant": number % tenants, "number": number} for number in numbers]
     jobs = [NewJob(kind=limited.kind, queue="bench", input=one, ready_at=until) for one in inputs]

@@ -19,6 +19,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.problems import find_problems
 from django_belay.problems.step_rates import read_usage
 from django_belay.records import step_lines
+from django_belay.records.quotas import Quota
 from django_belay.records.reserved import BOOKING_SCOPE
 from django_belay.records.slices import hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
@@ -45,7 +46,9 @@ def park(limit, count, now, ticket=0):
 def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
     now, registry = belay_clock.now(), CollectorRegistry()
     registry.register(BelayCollector())
-    ids = park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 3, now)
+    ids = park(
+        StepLimit(name="mail", key_hash=hash_key(""), quotas=(Quota(allowed=1, period_s=3600),)), 3, now
+    )
     wait_for_index(5)
     with override_belay(RATES={"mail": "1/h"}):
         text = "Rate limit mail has a backlog of 3 h (waiting jobs: 3)."
@@ -62,7 +65,11 @@ def test_long_backlog_is_a_warning_until_it_is_cancelled(viewer, belay_clock):
     ("quotas", "keys"), [(["1/h", "100/d"], ["rate-backlog:mail"]), (["10/s", "20/d"], [])]
 )
 def test_backlog_is_that_of_the_quota_that_holds_the_jobs_back(belay_clock, quotas, keys):
-    park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 20, belay_clock.now())
+    park(
+        StepLimit(name="mail", key_hash=hash_key(""), quotas=(Quota(allowed=1, period_s=3600),)),
+        20,
+        belay_clock.now(),
+    )
     wait_for_index(5)
     with override_belay(RATES={"mail": quotas}):
         assert [problem.key for problem in find_problems()] == ["no-workers", *keys]
@@ -72,7 +79,7 @@ def test_backlog_is_that_of_the_quota_that_holds_the_jobs_back(belay_clock, quot
 def test_long_pause_is_a_warning_until_an_operator_lifts_it(viewer, belay_clock, name):
     now, registry = belay_clock.now(), CollectorRegistry()
     registry.register(BelayCollector())
-    limit = StepLimit(name=name, allowed=10, period_s=1, key_hash=hash_key(""))
+    limit = StepLimit(name=name, key_hash=hash_key(""), quotas=(Quota(allowed=10, period_s=1),))
     operator = user_with("view_job", "change_queue", name="operator")
     url = reverse("admin:belay_overview_do", args=[quote(name), "lift"])
     with override_belay(RATES={name: "10/s"}):
@@ -101,7 +108,9 @@ def test_long_pause_is_a_warning_until_an_operator_lifts_it(viewer, belay_clock,
 @pytest.mark.parametrize("rates", [{"mail": "1/h"}, {}], ids=["declared", "removed"])
 def test_only_parked_jobs_count_even_if_their_limit_was_removed(belay_clock, rates):
     now = belay_clock.now()
-    ids = park(StepLimit(name="mail", allowed=1, period_s=3600, key_hash=hash_key("")), 4, now)
+    ids = park(
+        StepLimit(name="mail", key_hash=hash_key(""), quotas=(Quota(allowed=1, period_s=3600),)), 4, now
+    )
     storage().control(Reschedule(ready_at=now + timedelta(days=2)), ids[:1], now=now)
     storage().control(Freeze(), ids[1:2], now=now)
     wait_for_index(5)
@@ -127,7 +136,11 @@ def test_backlog_includes_the_times_that_an_earlier_release_booked(belay_clock):
 def test_jobs_that_the_limit_has_room_for_are_due_without_a_worker(belay_clock):
     registry = CollectorRegistry()
     registry.register(BelayCollector())
-    park(StepLimit(name="mail", allowed=2, period_s=60, key_hash=hash_key("")), 5, belay_clock.now())
+    park(
+        StepLimit(name="mail", key_hash=hash_key(""), quotas=(Quota(allowed=2, period_s=60),)),
+        5,
+        belay_clock.now(),
+    )
     belay_clock.advance(30)
     wait_for_index(5)
     with override_belay(RATES={"mail": "2/m"}):
@@ -144,9 +157,9 @@ def test_nothing_is_shown_without_rates(viewer):
 
 def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
     now = belay_clock.now()
-    limit = StepLimit(name="shop", allowed=2, period_s=60, key_hash="a" * 32)
+    limit = StepLimit(name="shop", key_hash="a" * 32, quotas=(Quota(allowed=2, period_s=60),))
     for caller in range(6):
-        storage().take_step_unit(limit, make_ticket(caller, now), lifetime_s=30, now=now)
+        storage().take_step_unit([limit], make_ticket(caller, now), lifetime_s=30, now=now)
     park(limit, 18, now, ticket=make_ticket(5, now))
     storage().debit_counters([(limit.pause_bucket, to_ms(now + timedelta(minutes=5)), 1)], now=now)
     wait_for_index(5)
@@ -161,10 +174,17 @@ def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
 
 
 def test_each_quota_is_shown(viewer, belay_clock):
-    limit = StepLimit(name="crm", allowed=60, period_s=3600, key_hash="a" * 32, others=((3, 1),))
+    limit = StepLimit(
+        name="crm",
+        key_hash="a" * 32,
+        quotas=(
+            Quota(allowed=60, period_s=3600),
+            Quota(allowed=3, period_s=1),
+        ),
+    )
     for _ in range(2):
         belay_clock.advance(timedelta(seconds=5))
-        assert storage().take_step_unit(limit, 1, lifetime_s=0, now=belay_clock.now()) is None
+        assert storage().take_step_unit([limit], 1, lifetime_s=0, now=belay_clock.now()) is None
     wait_for_index(5)
     with override_belay(RATES={"crm": ["3/s", "60/h"]}):
         assert "crm 1 of 3 per 1 s 2 of 60 per 3,600 s" in page_text(viewer.get(OVERVIEW))

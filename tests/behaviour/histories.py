@@ -29,6 +29,7 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import STATES
 from django_belay.records import debounce, lines, messages, step_limits
 from django_belay.records.messages import Inbox
+from django_belay.records.quotas import Quota
 from django_belay.records.reserved import CLEANUP, FIRST_KEY, SERIAL_KEY
 from django_belay.records.retention import RetentionPolicy
 from django_belay.records.slices import hash_key, to_ms
@@ -166,9 +167,14 @@ outcomes = st.one_of(
 keys = st.sampled_from(KEYS)
 step_rates = st.sampled_from(
     [
-        step_limits.StepLimit(name="single", allowed=2, period_s=1, key_hash=hash_key("")),
+        step_limits.StepLimit(name="single", key_hash=hash_key(""), quotas=(Quota(allowed=2, period_s=1),)),
         step_limits.StepLimit(
-            name="double", allowed=3, period_s=60, key_hash=hash_key("x"), others=((1, 1),)
+            name="double",
+            key_hash=hash_key("x"),
+            quotas=(
+                Quota(allowed=3, period_s=60),
+                Quota(allowed=1, period_s=1),
+            ),
         ),
     ]
 )
@@ -731,7 +737,7 @@ class StorageMachine(RuleBasedStateMachine):
 
         def take(backend: Backend) -> step_limits.Refusal | None:
             return backend.store.take_step_unit(
-                limit, ticket, lifetime_s=lifetime_s, replaces=replaces, now=now
+                [limit], ticket, lifetime_s=lifetime_s, replaces=replaces, now=now
             )
 
         self.comparison.log.append(f"{now:%H:%M:%S.%f} {action} {limit.name} with ticket {ticket}")

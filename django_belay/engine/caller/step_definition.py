@@ -17,6 +17,7 @@ from django_belay.registry import JobOptions
 from django_belay.utils.masking import UNSTORABLE
 
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
+Estimate: TypeAlias = Cost | Callable[..., Cost] | None
 
 
 MAX_NAME_LENGTH = 255
@@ -56,8 +57,9 @@ class StepDefinition:
     ignored: set[str]
     retries: JobOptions
     given: set[str]
-    rate: str | None = None
+    rate: tuple[str, ...] = ()
     rate_key: str | Callable[..., object] | None = None
+    estimate: Estimate = None
     undo: Callable[..., Any] | None = None
     undo_unfinished: bool = False
     no_effect_on: tuple[type[Exception], ...] = ()

@@ -11,6 +11,7 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Final
 
+from django_belay.engine.limits.lines import search_line
 from django_belay.engine.services import Services
 from django_belay.exceptions import Contended
 from django_belay.records.step_limits import StepLimit, get_signatures
@@ -60,7 +61,7 @@ def wake_due(services: Services, skipped: Collection[str] = (), since: datetime 
     random.shuffle(limits)  # Other workers are going through the same list.
     for limit in limits:
         try:
-            _wake(services, limit, skipped, LEAD)
+            search_line(services, limit, skipped, LEAD)
         except Contended:  # The line stays due.
             is_complete = False
     return is_complete
@@ -68,7 +69,7 @@ def wake_due(services: Services, skipped: Collection[str] = (), since: datetime 
 
 def wake_all(services: Services, skipped: Collection[str]) -> datetime | None:
     """For ``drain()``, wake only the jobs whose units are free. Return when a full limit will next have room."""
-    times = [_wake(services, limit, skipped, timedelta(0)) for limit in _list_limits(services, None)]
+    times = [search_line(services, limit, skipped, timedelta(0)) for limit in _list_limits(services, None)]
     return min(filter(None, times), default=None)
 
 
@@ -84,7 +85,7 @@ def has_waiters(services: Services, queues: Collection[str]) -> bool:
     if any(map(is_at_front, limits)):
         return True
     for limit in limits:  # Jobs may have joined or been cancelled since the last search.
-        _wake(services, limit, services.queues.paused_everywhere, LEAD)
+        search_line(services, limit, services.queues.paused_everywhere, LEAD)
     return any(map(is_at_front, limits))
 
 
@@ -96,13 +97,3 @@ def _list_limits(
         StepLimit.from_signature(name, signatures.get(name, stored), key_hash)
         for name, key_hash, stored in services.storage.list_step_lines(signatures, due_at=due_at, since=since)
     ]
-
-
-def _wake(services: Services, limit: StepLimit, skipped: Collection[str], lead: timedelta) -> datetime | None:
-    while True:
-        now = services.clock.now()
-        room_at = services.storage.wake_step_waiters(
-            limit, skipped=list(skipped), weights=services.queues.weights, lead=lead, now=now
-        )
-        if room_at is None or room_at > now:
-            return room_at

@@ -11,6 +11,7 @@ from typing import Protocol
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.notification import Notification
 from django_belay.storage.base.acks import AckStorage
+from django_belay.storage.base.caps import CapStorage
 from django_belay.storage.base.claims import ClaimStorage
 from django_belay.storage.base.control import ControlStorage
 from django_belay.storage.base.declarations import local, read
@@ -53,6 +54,7 @@ class Storage(
     JobStorage,
     ClaimStorage,
     RateStorage,
+    CapStorage,
     AckStorage,
     ControlStorage,
     StepStorage,

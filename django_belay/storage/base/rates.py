@@ -8,7 +8,7 @@ from typing import Protocol
 
 from django_belay.contract.admission import Rate
 from django_belay.contract.job import JSON
-from django_belay.records.step_limits import Refusal, StepLimit
+from django_belay.records.step_limits import PLAIN_CALL, LimitedCall, Refusal, StepLimit
 from django_belay.storage.base.declarations import read, write
 
 
@@ -21,12 +21,29 @@ class RateStorage(Protocol):
 
     @write(repeatable=True)
     def take_step_unit(
-        self, limit: StepLimit, ticket: int, *, lifetime_s: int, replaces: int = 0, now: datetime
+        self,
+        limits: Sequence[StepLimit],
+        ticket: int,
+        *,
+        lifetime_s: int,
+        replaces: int = 0,
+        call: LimitedCall = PLAIN_CALL,
+        now: datetime,
     ) -> Refusal | None:
-        """Debit a unit of each quota and delete the ticket, or else store the ticket and return the reason.
+        """Take what a call needs of each limit, or else store its ticket at the first that refuses and return why.
 
-        ``replaces`` is the caller's previous ticket, which is deleted in either case.
+        The caller's other tickets are deleted in either case. ``replaces`` is its previous one.
         """
+
+    @read()
+    def read_step_limit(self, limit: StepLimit, *, now: datetime) -> Refusal:
+        """Return the state that a caller would find behind all tickets, whether or not there is room."""
+
+    @write(repeatable=True)
+    def settle_step_units(
+        self, limits: Sequence[StepLimit], hold: str, debits: Sequence[tuple[str, int, int]], *, now: datetime
+    ) -> list[str]:
+        """Delete a call's holds and add to counters. Return the identities of the limits that have a line."""
 
     @write(repeatable=True)
     def drop_step_ticket(self, limit: StepLimit, ticket: int, *, now: datetime) -> None:

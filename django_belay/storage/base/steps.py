@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, Protocol
 
 from django_belay.contract.job import JSON, Event, Lease, RunStatus, Step
+from django_belay.records.quotas import LimitKey
 from django_belay.storage.base.declarations import read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
@@ -81,11 +82,17 @@ class StepStorage(Protocol):
     def find_step(self, job_id: int, name: str) -> Step | None: ...
 
     def put_step(
-        self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
+        self,
+        job_id: int,
+        step: NewStep,
+        *,
+        ancestor_ids: Sequence[int] = (),
+        charges: Sequence[tuple[LimitKey, str]] = (),
+        now: datetime,
     ) -> StepWritten:
         """Record a step and charge its cost to the job and to those of the ancestors that still exist.
 
-        If the step already exists, keep its value.
+        ``charges`` has the key and the period of each cap to charge too. If the step already exists, keep its value.
 
         Raises:
             JobNotFound: The job does not exist. Nothing was written.

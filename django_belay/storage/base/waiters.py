@@ -39,11 +39,14 @@ class Waiter(NamedTuple):
     units: int
     place_ms: int
     job: JobState
+    amount: int = 0
 
     @classmethod
     def read(cls, name: WaiterName, payload: Mapping[str, Any], job: JobState) -> Waiter:
         place_ms = payload.get("place", name.since_ms) - 1  # It goes before the jobs with the same time.
-        return cls(name, payload["until"], payload["run"], payload["units"], place_ms, job)
+        return cls(
+            name, payload["until"], payload["run"], payload["units"], place_ms, job, payload.get("amount", 0)
+        )
 
     @property
     def is_parking(self) -> bool:

@@ -18,8 +18,9 @@ import sys
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import chain, groupby, zip_longest
+from itertools import chain, groupby, takewhile, zip_longest
 from typing import Final
 
 from django_belay.records import step_lines
@@ -30,7 +31,6 @@ from django_belay.records.step_limits import (
     StepLimit,
     get_ticket_lifetime_s,
     make_ticket,
-    read_refusal,
 )
 from django_belay.records.step_lines import (
     LEAD,
@@ -47,6 +47,8 @@ from django_belay.storage.base.waiters import LineReader, Waiter, Wake
 
 #: No job is woken while this many callers have tickets, because each call counts them.
 MAX_TICKETS: Final = 500
+#: A search under a limit of tokens or dollars wakes at most this many jobs, since it can't know in advance how many fit.
+MAX_ESTIMATES: Final = 64
 #: A search ends after reading this many waiters, as it holds a lock. The next one continues at once.
 MAX_READ: Final = 2_000
 #: After the lead, a woken job has a tenth of the period to start. That time is at least ``RENEWAL`` and at most this.
@@ -68,27 +70,47 @@ class _Walk:
     """
 
     def __init__(
-        self, reader: LineReader, limit: StepLimit, state: LineState, *, lead: timedelta, now: datetime
+        self,
+        reader: LineReader,
+        limit: StepLimit,
+        state: LineState,
+        usage: Refusal,
+        *,
+        lead: timedelta,
+        now: datetime,
     ) -> None:
-        self._reader, self._limit, self._lead, self._now = reader, limit, lead, now
+        self._reader, self._limit, self._usage, self._now = reader, limit, usage, now
+        self._lead = timedelta(0) if limit.cap else lead  # The usage of its next period is still unknown.
         self._levels = Levels()
         self._seen: set[str] = set()
         self._front: list[WaiterName] = []
-        self._room = 0
+        self._room = self._admitted_amount = self._refused_amount = 0
         self.state = state
         self.stale: list[str] = []
         self.wakes: list[Wake] = []
 
-    def _begin(self, read: ReadCounts) -> Refusal:
-        """Find the late jobs, and the number of units that are free within the lead. Return the limit's state."""
-        limit, now = self._limit, self._now
-        usage = read_refusal(limit, read, sys.maxsize, now)
-        units = range(1, MAX_TICKETS - usage.ahead + 1)
+    def _begin(self) -> None:
+        """Find the late jobs, and the number of calls that can start within the lead."""
+        limit, now, usage = self._limit, self._now, self._usage
+        units = range(
+            1, min(MAX_TICKETS - usage.ahead, MAX_ESTIMATES if limit.has_amounts else MAX_TICKETS) + 1
+        )
         self._room = bisect_right(
             units, now + self._lead, key=lambda count: usage.find_room(limit, count, now)
         )
         self._levels.load(self.state.watched, self._reader, limit, to_ms(now))
-        return usage
+
+    def _admit(self, waiter: Waiter) -> bool:
+        """Take a waiter's share of the room. If its estimate doesn't fit, no later waiter may pass it."""
+        if self._room > 0 and self._limit.has_amounts:
+            usage = replace(self._usage, ahead_amount=self._usage.ahead_amount + self._admitted_amount)
+            if usage.find_room(self._limit, 1, self._now, waiter.amount) > self._now + self._lead:
+                self._room, self._refused_amount = 0, waiter.amount
+        if self._room <= 0:
+            return False
+        self._room -= waiter.units
+        self._admitted_amount += waiter.amount
+        return True
 
     def _must_stop(self) -> bool:
         """Return whether to stop instead of reading more waiters."""
@@ -169,10 +191,17 @@ class Search(_Walk):
     """
 
     def __init__(
-        self, reader: LineReader, limit: StepLimit, state: LineState, *, lead: timedelta, now: datetime
+        self,
+        reader: LineReader,
+        limit: StepLimit,
+        state: LineState,
+        usage: Refusal,
+        *,
+        lead: timedelta,
+        now: datetime,
     ) -> None:
-        super().__init__(reader, limit, state, lead=lead, now=now)
-        self._grace = lead + min(max(min(quota.cycle for quota in limit.quotas) / 10, RENEWAL), MAX_GRACE)
+        super().__init__(reader, limit, state, usage, lead=lead, now=now)
+        self._grace = lead + min(max(min(map(limit.get_cycle, limit.quotas)) / 10, RENEWAL), MAX_GRACE)
         self._chosen: list[Waiter] = []
         self._probes: list[Waiter] = []
         self._first_room = 0
@@ -182,7 +211,7 @@ class Search(_Walk):
     def run(self, read: ReadCounts, skipped: Collection[str], weights: Mapping[str, int]) -> None:
         """Fill the room that the limit has, except from the ``skipped`` queues, and find the line's new front."""
         limit, now, state = self._limit, self._now, self.state
-        usage = self._begin(read)
+        self._begin()
         self._first_room = self._room
         shares = state.pop_shares()
         turns = Turns(
@@ -194,7 +223,7 @@ class Search(_Walk):
         self._take_turns(turns, skipped)
         self._wake_chosen()
         # Tickets are left out, because their callers may never use them.
-        free_at = usage.without_tickets().find_room(limit, 1, now) - self._lead
+        free_at = self._usage.without_tickets().find_room(limit, 1, now, self._refused_amount) - self._lead
         if self._is_cut_short:
             due = self.room_at = now
         else:
@@ -228,10 +257,9 @@ class Search(_Walk):
             if self._is_cut_short:
                 return
             waiter = next(walks[queue], None)
-            if waiter and self._room > 0:
+            if waiter and self._admit(waiter):
                 turns.serve(queue)
                 self._chosen.append(waiter)
-                self._room -= waiter.units
                 state.queue = queue
                 state.set_last_turn(waiter.name)
                 continue
@@ -297,19 +325,18 @@ class Search(_Walk):
 class Preview(_Walk):
     """Finds the jobs that a line would wake if it were searched, and changes only its own copy of the state."""
 
-    def count(self, read: ReadCounts) -> list[tuple[str, str, int, datetime]]:
+    def count(self) -> list[tuple[str, str, int, datetime]]:
         """Return the result of ``count_unwoken_jobs()``. Each queue is counted as if it had all the room."""
-        self._begin(read)
+        self._begin()
         room, due, counts = self._room, from_ms(self.state.due), Counter[tuple[str, str]]()
         oldest: dict[tuple[str, str], datetime] = {}
         for queue in list(self.state.floors) if room else ():
-            self._room = room
-            for waiter in self._walk_queue(queue):
+            self._room, self._admitted_amount = room, 0
+            for waiter in takewhile(self._admit, self._walk_queue(queue)):
                 if waiter.until_ms > to_ms(self._now):  # Otherwise the job is due anyway.
                     key = waiter.job.queue, waiter.job.state or ""
                     counts[key] += 1
                     oldest.setdefault(key, due if due <= self._now else from_ms(waiter.name.since_ms))
-                self._room -= waiter.units
                 if self._room <= 0:
                     break
         return [(*key, count, oldest[key]) for key, count in counts.items()]

@@ -32,6 +32,7 @@ from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.debounce import is_next
 from django_belay.records.messages import Inbox
+from django_belay.records.quotas import LimitKey
 from django_belay.records.reserved import (
     ANSWER,
     DIVERGED_SCOPE,
@@ -323,8 +324,43 @@ class RecordStep(BaseWrite[None]):
         storage.put_step(self.job_id, self.step, ancestor_ids=self.ancestor_ids, now=now)
 
 
+@dataclass(frozen=True)
+class PutCap(BaseWrite[None]):
+    key: LimitKey
+    usd_micros: int | None
+    tokens: int | None
+
+    def __str__(self) -> str:
+        return f"changing cap {self.key.name!r}"
+
+    def run(self, storage: Storage, now: datetime) -> None:
+        storage.put_cap(self.key, usd_micros=self.usd_micros, tokens=self.tokens, now=now)
+
+
+@dataclass(frozen=True)
+class EraseUsage(BaseWrite[None]):
+    joins = False  # The caller's transaction would lock the rows that steps charge.
+    key: LimitKey
+
+    def __str__(self) -> str:
+        return f"erasing usage of cap {self.key.name!r}"
+
+    def run(self, storage: Storage, now: datetime) -> None:
+        storage.erase_cap_usage(self.key, now=now)
+
+
 Write: TypeAlias = (
-    Enqueue | Control | CancelWorkflow | RetryWorkflow | PutSignal | ClearSignal | Send | Answer | RecordStep
+    Enqueue
+    | Control
+    | CancelWorkflow
+    | RetryWorkflow
+    | PutSignal
+    | ClearSignal
+    | Send
+    | Answer
+    | RecordStep
+    | PutCap
+    | EraseUsage
 )
 
 

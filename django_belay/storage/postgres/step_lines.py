@@ -9,6 +9,7 @@ from typing import Any
 
 import orjson
 
+from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, resource_lock
 from django_belay.records import step_lines
@@ -22,10 +23,11 @@ from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.bookmark import BookmarkMixin, mark_params
 from django_belay.storage.postgres.claims import MAX_WAIT_MS
 from django_belay.storage.postgres.locks import timeout_params
+from django_belay.storage.postgres.rates import RateMixin, get_read_params, to_refusal
 from django_belay.storage.postgres.session import Params, Rows, Transaction, atomically
 
 
-class StepLineMixin(BookmarkMixin):
+class StepLineMixin(BookmarkMixin, RateMixin):
     def join_step_line(
         self, limit: StepLimit, name: str, waiter: dict[str, JSON], *, ticket: int, now: datetime
     ) -> None:
@@ -75,18 +77,18 @@ class StepLineMixin(BookmarkMixin):
         def operation(transaction: Transaction) -> datetime | None:
             transaction.send("lock_step_line", params | timeouts)
             stored = transaction.send("read_step_line", params)
-
-            def request(bucket: str, first: int, last: int) -> Callable[[], Rows]:
-                return transaction.send("read_counters", {"bucket": bucket, "first": first, "last": last})
+            usage = transaction.send("read_step_limit", get_read_params(limit, now))
 
             def read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
-                return {row[0]: row[1] for row in (counters.get(bucket) or request(bucket, first, last))()}
+                rows = transaction.run("read_counters", {"bucket": bucket, "first": first, "last": last})
+                return {row[0]: row[1] for row in rows}
 
-            counters = {bucket: request(bucket, *bounds) for bucket, *bounds in limit.list_ranges(now)}
             if not stored():
                 return None
             state = LineState(**stored()[0][0])
-            search = Search(_Reader(transaction.run, limit), limit, state, lead=lead, now=now)
+            search = Search(
+                _Reader(transaction.run, limit), limit, state, to_refusal(usage()), lead=lead, now=now
+            )
             search.run(read_counts, skipped, weights)
             wakes = _dump([_encode_wake(wake) for wake in search.wakes])
             result = {
@@ -116,10 +118,6 @@ class StepLineMixin(BookmarkMixin):
     def count_unwoken_jobs(
         self, signatures: Mapping[str, str], *, now: datetime
     ) -> list[tuple[str, str, int, datetime]]:
-        def read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
-            rows = self.session.run("read_counters", {"bucket": bucket, "first": first, "last": last})
-            return {row[0]: row[1] for row in rows}
-
         params = {
             "line_scope": LINE_SCOPE,
             "signatures": _dump(signatures),
@@ -130,8 +128,8 @@ class StepLineMixin(BookmarkMixin):
         for (payload,) in self.session.run("list_unattended_lines", params):
             state = LineState(**payload)
             limit = state.get_limit(signatures)
-            preview = Preview(_Reader(self.session.run, limit), limit, state, lead=timedelta(0), now=now)
-            counts += preview.count(read_counts)
+            reader, usage = _Reader(self.session.run, limit), self.read_step_limit(limit, now=now)
+            counts += Preview(reader, limit, state, usage, lead=timedelta(0), now=now).count()
         return counts
 
 
@@ -162,6 +160,7 @@ def _get_params(limit: StepLimit, **others: Any) -> dict[str, Any]:
         "due_entry_suffix": step_lines.get_due_entry_suffix(limit),
         "in_line": IN_LINE,
         "ticket_bucket": limit.ticket_bucket,
+        "amount_bucket": limit.amount_bucket,
         **others,
     }
 
@@ -180,6 +179,7 @@ def _encode_wake(wake: Wake) -> dict[str, Any]:
         "ready_at": wake.ready_at,
         "ticket_key": wake.ticket and get_ticket_key(wake.ticket, wake.lifetime_s),
         "lifetime_s": wake.lifetime_s,
+        "amount": min(wake.waiter.amount, MAX_COUNT),
         "notice": wake.notice,
     }
 

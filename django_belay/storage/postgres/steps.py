@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
 from django_belay.exceptions import Contended, JobNotFound, Unavailable
+from django_belay.records.quotas import LimitKey
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
@@ -68,11 +69,17 @@ class StepMixin(PinMixin):
         return from_row(Step, rows[0]) if rows else None
 
     def put_step(
-        self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
+        self,
+        job_id: int,
+        step: NewStep,
+        *,
+        ancestor_ids: Sequence[int] = (),
+        charges: Sequence[tuple[LimitKey, str]] = (),
+        now: datetime,
     ) -> StepWritten:
         write = StepWrite(self._pin(job_id), step, now)
-        if self._step_writer is None or ancestor_ids:
-            written = _put_step(self.session, write, ancestor_ids)
+        if self._step_writer is None or ancestor_ids or charges:
+            written = _put_step(self.session, write, ancestor_ids, charges)
         else:
             written = self._step_writer.submit(write)
         if not written.inserted and (recorded := self.find_step(job_id, step.name)):
@@ -156,13 +163,21 @@ def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
     return Coalescer(partial(_put_step, session), write_batch, key=lambda write: write.pin.job_id)
 
 
-def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
+def _put_step(
+    session: Session,
+    write: StepWrite,
+    ancestor_ids: Sequence[int] = (),
+    charges: Sequence[tuple[LimitKey, str]] = (),
+) -> StepWritten:
     """Write a batch of one step. If that skips the job, wait for its lock and write it again."""
     step, params = write.step, _build_params([write])
-    rows = [] if ancestor_ids else session.run("put_steps", params)
+    rows = [] if ancestor_ids or charges else session.run("put_steps", params)
     if not rows:
         names = ["lock_ancestors", "charge_ancestors"] if ancestor_ids else []
-        names += ["lock_for_paid_step" if step.has_cost else "lock_for_free_step", "put_steps"]
+        names += ["lock_for_paid_step" if step.has_cost else "lock_for_free_step"]
+        # Many jobs charge one cap, so its row is locked only once there is nothing else to wait for.
+        names += ["charge_caps", "put_steps"] if charges else ["put_steps"]
+        params["charges"] = json_text([{**key.to_columns(), "period": period} for key, period in charges])
         params |= write.pin.params | to_params(step) | {"ids": list(ancestor_ids)}
         rows = session.run_together(names, params)[-1]
     if not rows:

@@ -11,6 +11,7 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.acks import AckMixin
+from django_belay.storage.postgres.caps import CapMixin
 from django_belay.storage.postgres.claims import ClaimMixin
 from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.control import ControlMixin
@@ -20,7 +21,6 @@ from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.storage.postgres.messages import MessageMixin
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.pool_listener import PoolListener
-from django_belay.storage.postgres.rates import RateMixin
 from django_belay.storage.postgres.read import ReadMixin
 from django_belay.storage.postgres.reconcile import ReconcileMixin
 from django_belay.storage.postgres.retention import RetentionMixin
@@ -28,7 +28,6 @@ from django_belay.storage.postgres.runtime import RuntimeMixin
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.signals import SignalMixin, create_signal_reader
 from django_belay.storage.postgres.starts import StartMixin, create_start_writer
-from django_belay.storage.postgres.step_lines import StepLineMixin
 from django_belay.storage.postgres.steps import (
     StepMixin,
     create_history_reader,
@@ -45,8 +44,7 @@ class PostgresStore(
     InsertMixin,
     LeaseMixin,
     MessageMixin,
-    RateMixin,
-    StepLineMixin,
+    CapMixin,
     ReadMixin,
     ReconcileMixin,
     RetentionMixin,

@@ -67,6 +67,9 @@ class PostgresRows:
             ),
             "crons": self._dump_crons,
             "slots": lambda: self._dump_table("dump_slots", ("name", "slot", "fired_at")),
+            "usage": lambda: self._dump_table(
+                "dump_usage", ("name", "period", "key_hash", "key", "schema_name", "usd_micros", "tokens")
+            ),
         }
         return dumps[table]()
 

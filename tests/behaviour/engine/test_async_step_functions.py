@@ -12,8 +12,8 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 from django_belay import Cost, apatched, current_async_context, current_context, step
-from django_belay.contract.admission import Rate
 from django_belay.engine.durable.step_calls import step_call
+from django_belay.records.quotas import Quota
 from tests.behaviour.workbench import Workbench
 
 pytestmark = pytest.mark.usefixtures("simulated_backoffs")
@@ -89,7 +89,7 @@ def test_task_of_a_rate_limited_step_counts_like_any_other(driver):
     async def job():
         await asyncio.gather(guard(fetch()), fetch())
 
-    driver.deploy(job, rates={"crm": (Rate(allowed=9, period_s=1),)}).finish()
+    driver.deploy(job, rates={"crm": (Quota(allowed=9, period_s=1),)}).finish()
     assert "fetch[2]/work#1" in driver.names
 
 

@@ -9,21 +9,22 @@ from unittest.mock import Mock
 import pytest
 
 from django_belay import current_step, step
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition
 from django_belay.engine.durable.limits import throttling
 from django_belay.engine.interruptible import Resource
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import current_run
 from django_belay.engine.waiting.held_slots import HeldSlots, Hold
 from django_belay.exceptions import StepTimeout
+from django_belay.records.quotas import Quota
 from tests.behaviour.supervised import eventually
 from tests.behaviour.workbench import Workbench
 
 pytestmark = pytest.mark.merge
 
 RATES = {
-    "crm": (Rate(allowed=1, period_s=100, strict=True),),
-    "fast": (Rate(allowed=4, period_s=1, strict=True),),
+    "crm": (Quota(allowed=1, period_s=100),),
+    "fast": (Quota(allowed=4, period_s=1),),
 }
 LONG = {"max_attempts": 2, "backoff": [600], "wait_in_place": 6000}
 

@@ -11,12 +11,13 @@ import pytest
 from django_belay import step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Freeze, Move, Reschedule, Unfreeze
-from django_belay.contract.admission import Limits, Partition, Rate
+from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.names import job_scope
 from django_belay.engine.durable.limits.throttling import FIRST_FALLBACK, Throttle, Throttles
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.supervisor import waker
 from django_belay.exceptions import Contended
+from django_belay.records.quotas import Quota
 from django_belay.records.reserved import DUE_SCOPE, IN_LINE, LINE_SCOPE
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, get_ticket_key, make_ticket
@@ -34,7 +35,7 @@ from django_belay.storage.base import (
 from tests.behaviour.operations import claim_under_limits, claim_unlimited
 from tests.behaviour.workbench import Workbench
 
-LIMIT = StepLimit(name="api", allowed=2, period_s=60, key_hash=hash_key(""))
+LIMIT = StepLimit(name="api", key_hash=hash_key(""), quotas=(Quota(allowed=2, period_s=60),))
 QUEUES = ("default", "other", "fair", "keyed")
 CYCLE = timedelta(seconds=64)
 FAIR = QueueOptions(limits=Limits(partition=Partition(column="input", key="name"), fair=True))
@@ -53,7 +54,7 @@ class Site:
         self.runs = 0
 
     def deploy(self, allowed, *others, weight=1):
-        rates = {"api": (Rate(allowed=allowed, period_s=60, strict=True), *others)}
+        rates = {"api": (Quota(allowed=allowed, period_s=60), *others)}
         other = QueueOptions(limits=Limits(weight=weight))
         queues = {"default": QueueOptions(), "other": other, "fair": FAIR, "keyed": KEYED}
         self.bench = Workbench(self.store, self.clock, rates=rates, queues=queues)
@@ -330,7 +331,7 @@ def test_woken_job_adds_nothing_to_the_delay_of_its_queue(site):
     ("rate_key", "slots", "first"), [(None, 1, "loop"), ("name", 2, "loop"), ("name", 1, "other")]
 )
 def test_job_that_has_had_a_turn_keeps_its_place_unless_keys_outnumber_slots(site, rate_key, slots, first):
-    rates = {"own": (Rate(allowed=1, period_s=60, strict=True, per_key=bool(rate_key)),)}
+    rates = {"own": (Quota(allowed=1, period_s=60, per_key=bool(rate_key)),)}
     bench = Workbench(site.store, site.clock, rates=rates, queues={"default": QueueOptions(limit=slots)})
     now = site.clock.now()
     bench.services.held_slots.has_slot_for_key("default", "another", slots=slots, until=now + CYCLE, now=now)
@@ -358,9 +359,9 @@ def test_retry_of_a_woken_job_does_not_go_first_again(site):
     waker.wake_all(site.bench.services, ())
     site.work()
     urgent = make_ticket(1, site.clock.now())
-    site.store.take_step_unit(LIMIT, urgent, lifetime_s=0, now=site.clock.now())
+    site.store.take_step_unit([LIMIT], urgent, lifetime_s=0, now=site.clock.now())
     site.clock.advance(CYCLE)
-    site.store.take_step_unit(LIMIT, urgent, lifetime_s=0, now=site.clock.now())
+    site.store.take_step_unit([LIMIT], urgent, lifetime_s=0, now=site.clock.now())
     site.store.debit_counters([(LIMIT.ticket_bucket, get_ticket_key(urgent, 600), 600)], now=site.clock.now())
     site.work()
     assert site.calls == ["failing"]
@@ -399,7 +400,7 @@ def test_job_whose_stored_wake_up_has_no_ticket_number_uses_its_ticket(site):
         notice = {name: value for name, value in notice.items() if name != "ticket"}
         site.store.put_signal(job_scope(job.id), IN_LINE, notice, now=site.clock.now())
     site.work()
-    refusal = site.store.take_step_unit(LIMIT, 2**62, lifetime_s=0, now=site.clock.now())
+    refusal = site.store.take_step_unit([LIMIT], 2**62, lifetime_s=0, now=site.clock.now())
     assert (site.calls, refusal.ahead) == (["parked"] * 2, 0)
 
 
@@ -424,7 +425,7 @@ def test_backlog_follows_a_raised_limit(site):
 
 def test_jobs_are_woken_only_if_each_quota_has_room(site):
     site.add("a", 5)
-    site.deploy(2, Rate(allowed=3, period_s=3600, strict=True))
+    site.deploy(2, Quota(allowed=3, period_s=3600))
     assert (site.serve(3), site.runs) == ([["a", "a"], ["a"], []], 8)
 
 
@@ -602,7 +603,7 @@ def test_worker_has_work_left_while_a_job_of_its_queues_is_in_line(site):
         assert waker.has_waiters(site.bench.services, ["default"]) is expected
 
 
-@pytest.mark.parametrize("rates", [{}, {"renamed": (Rate(allowed=9, period_s=60, strict=True),)}])
+@pytest.mark.parametrize("rates", [{}, {"renamed": (Quota(allowed=9, period_s=60),)}])
 def test_backlog_of_a_removed_limit_is_woken(site, rates):
     site.add("a", 3)
     site.bench = Workbench(site.store, site.clock, rates=rates)
@@ -625,7 +626,7 @@ def test_supervisor_finds_due_lines_without_reading_every_line(site, monkeypatch
     site.tick(1)
     site.add("a", 3)
     with monkeypatch.context() as patch:
-        patch.setattr(waker, "_wake", refuse)
+        patch.setattr(waker, "search_line", refuse)
         site.tick(locked_s)
     site.tick(1)
     for calls in ["a", "a"], ["a"]:

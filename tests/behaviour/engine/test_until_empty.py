@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from django_belay import step
-from django_belay.contract.admission import Rate
 from django_belay.contract.outcome import Awaiting
 from django_belay.engine.endings.on_failure import defer_failure
 from django_belay.engine.supervisor import cleanups, main
@@ -18,6 +17,7 @@ from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.waker import wake_due
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import RetryAfter
+from django_belay.records.quotas import Quota
 from django_belay.storage.base import JobFilter
 from tests.behaviour.engine.scheduler_helpers import entry, make_scheduler
 from tests.behaviour.engine.sweeper_helpers import StorageProxy, close
@@ -81,7 +81,7 @@ def test_step_that_awaits_a_retry_is_reported(bench, caplog):
 
 @pytest.mark.parametrize("cause", ["retry_after", "slot", "rate"])
 def test_job_that_was_parked_by_a_limit_counts_as_work(store, clock, cause):
-    bench = Workbench(StorageProxy(store, clock), clock, rates={"crm": (Rate(allowed=1, period_s=60),)})
+    bench = Workbench(StorageProxy(store, clock), clock, rates={"crm": (Quota(allowed=1, period_s=60),)})
     slots, started = bench.services.held_slots, clock.now()
     slots.on_held = lambda: slots.park(slots.find_excess(0).run)
     options = {"retry_after": {"max_attempts": 1}, "slot": {}, "rate": {"rate": "crm"}}

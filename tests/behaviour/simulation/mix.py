@@ -9,6 +9,7 @@ from typing import Any
 
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.engine.options import QueueOptions
+from django_belay.records.quotas import Quota
 
 #: The number of periods for which the backlog lasts.
 PERIODS = 18
@@ -62,7 +63,7 @@ class Mix:
         is_spread: Whether earlier calls make its units become free at even intervals, instead of all at once.
     """
 
-    rate: Rate
+    rate: Quota
     keys: int
     step_s: float
     gathered_step_s: float
@@ -85,7 +86,7 @@ def make_mix(seed: int) -> Mix:
     period, keys = rng.choice([1, 1, 1, 1, 2, 5]), rng.choice([1, 1, 1, 2])
     duration = PERIODS * period
     mix = Mix(
-        rate=Rate(allowed=rng.choice([1, 2, 3]), period_s=period, strict=True, per_key=keys > 1),
+        rate=Quota(allowed=rng.choice([1, 2, 3]), period_s=period, per_key=keys > 1),
         keys=keys,
         step_s=rng.choice([0, 0.01, 0.04]),
         gathered_step_s=rng.choice([0.01, 0.01, 2.5]),
@@ -128,7 +129,7 @@ def make_tiers(shapes: list[tuple[str, int | None]]) -> Mix:
         "outage": None,
     }
     return Mix(
-        rate=Rate(allowed=20, period_s=2, strict=True),
+        rate=Quota(allowed=20, period_s=2),
         keys=1,
         step_s=0.04,
         gathered_step_s=0.04,
@@ -156,7 +157,7 @@ def make_tiers(shapes: list[tuple[str, int | None]]) -> Mix:
 def _crowd(mix: Mix, rng: random.Random) -> None:
     """Give the first queue many short jobs, whose calls keep its slots busy for much of the time."""
     queue, period = mix.queues[0], mix.rate.period_s
-    mix.rate = Rate(allowed=10, period_s=period, strict=True)
+    mix.rate = Quota(allowed=10, period_s=period)
     mix.is_crowded, mix.is_spread, mix.keys = True, rng.random() < 0.5, 1
     mix.step_s, mix.gathered_step_s = rng.choice([0.02, 0.1]), 0.5
     queue.slots, queue.connections = rng.choice([2, 2, 3]), None

@@ -15,6 +15,7 @@ from django_belay.problems import rules
 from django_belay.problems.backlog import find_backlog
 from django_belay.problems.metrics import Metrics, QueueMetrics
 from django_belay.queues import QueueInfo
+from django_belay.records.quotas import Quota
 from django_belay.testing import override_belay
 from tests.behaviour.simulation.site import Caller, Site
 
@@ -38,7 +39,7 @@ def check_limits_hold(site: Site) -> Iterator[str]:
         yield f"{lost} units were spent on calls that didn't start."
 
 
-def _exceeds(times: Sequence[float], rate: Rate) -> bool:
+def _exceeds(times: Sequence[float], rate: Rate | Quota) -> bool:
     return any(
         late - early < rate.period_s for early, late in zip(times, times[rate.allowed :], strict=False)
     )

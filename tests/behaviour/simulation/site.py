@@ -323,7 +323,7 @@ class Site:
         limit, now = StepLimit.from_rates("api", [self.mix.rate], hash_key("")), self.loop.now()
         for number in range(limit.allowed):
             taken_at = now - limit.cycle * number / limit.allowed
-            self.storage.debit_counters([(*limit.get_slice(taken_at), 1)], now=now)
+            self.storage.debit_counters([(*limit.get_slice(limit.quotas[0], taken_at), 1)], now=now)
 
     def _pause_limit(self) -> None:
         self.pause_ends_at = self.loop.time() + 2.5 * self.mix.rate.period_s

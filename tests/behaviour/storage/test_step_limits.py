@@ -10,17 +10,18 @@ import pytest
 
 from django_belay._compat.psycopg import BoundedConnection
 from django_belay.contract.admission import Rate
+from django_belay.records.quotas import Quota
 from django_belay.records.slices import RATE_TTL, hash_key, to_ms
 from django_belay.records.step_limits import StepLimit, make_ticket
 
-LIMIT = StepLimit(name="crm", allowed=2, period_s=10, key_hash=hash_key(""))
-BOTH = StepLimit.from_rates("crm", [LIMIT.rate, Rate(allowed=5, period_s=3600)], LIMIT.key_hash)
+LIMIT = StepLimit(name="crm", key_hash=hash_key(""), quotas=(Quota(allowed=2, period_s=10),))
+BOTH = StepLimit.from_rates("crm", [*LIMIT.quotas, Quota(allowed=5, period_s=3600)], LIMIT.key_hash)
 SECOND = timedelta(seconds=1)
 
 
 def take(store, clock, ticket=None, lifetime_s=0, limit=LIMIT):
     ticket = ticket or make_ticket(1, clock.now())
-    return store.take_step_unit(limit, ticket, lifetime_s=lifetime_s, now=clock.now())
+    return store.take_step_unit([limit], ticket, lifetime_s=lifetime_s, now=clock.now())
 
 
 def test_no_period_exceeds_the_limit_and_a_refusal_says_when_there_is_room(store, clock):
@@ -83,7 +84,7 @@ def test_renewed_or_replaced_ticket_counts_once(store, clock):
     assert (take(store, clock), take(store, clock)) == (None, None)
     assert [take(store, clock, first, seconds).ahead for seconds in (20, 20, 21)] == [0, 0, 0]
     assert take(store, clock, last).ahead == 1
-    assert store.take_step_unit(LIMIT, second, lifetime_s=20, replaces=first, now=clock.now()).ahead == 0
+    assert store.take_step_unit([LIMIT], second, lifetime_s=20, replaces=first, now=clock.now()).ahead == 0
     assert take(store, clock, last).ahead == 1
 
 

@@ -47,6 +47,7 @@ class PendingPark:
     Attributes:
         name: The name of the job's waiter.
         units: The calls that the job may make when it is woken.
+        amount: The call's estimate, in the limit's unit.
         until: When the job resumes if nothing wakes it.
         room_at: When the limit should have room.
         began_at: When the first call tried to park.
@@ -58,6 +59,7 @@ class PendingPark:
     limit: StepLimit
     name: str
     units: int
+    amount: int
     ticket: int
     until: datetime
     began_at: datetime
@@ -69,7 +71,7 @@ class PendingPark:
 
 @dataclass(eq=False)
 class Usage:
-    """One run's use of a limit and key. The locks let one call wait at a time, however many tasks the job has.
+    """One run's use of a limit and key.
 
     Attributes:
         calls: The names of the calls, including replayed ones.
@@ -93,8 +95,6 @@ class Usage:
     pending_park: PendingPark | None = None
     has_called: bool = False
     front: Sequence[step_lines.WaiterName] | None = None
-    thread_lock: threading.Lock = field(default_factory=threading.Lock)
-    task_locks: defaultdict[object, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
 
     @property
     def has_grant(self) -> bool:
@@ -117,28 +117,52 @@ class Usage:
         self.stage, self.pending_park = Stage.WOKEN, None
 
 
+@dataclass(slots=True)
+class Holder:
+    """A running call, the name of its holds and the identities of their limits. See ``limits.units``."""
+
+    hold: str
+    limits: set[str]
+    borrowers: dict[str, str] = field(default_factory=dict)
+
+    def lend(self, limit: str, call: str) -> bool:
+        """Lend a running unit to a nested call, unless another has it. Any thread may ask."""
+        return self.borrowers.setdefault(limit, call) == call
+
+
 class Throttles:
     """The limits that a run uses.
 
     Attributes:
         usage: The use of each limit, by its ``identity``.
+        holders: The running calls that have holds, by name.
+        thread_locks, task_locks: They let one call wait for the same limits at a time, however many tasks the job has.
         is_woken: Whether a line has woken the job for this run.
     """
 
     def __init__(self, history: History) -> None:
         self.usage: defaultdict[str, Usage] = defaultdict(Usage)
+        self.holders: dict[str, Holder] = {}
+        self.thread_locks: dict[object, threading.Lock] = {}
+        self.task_locks: dict[object, asyncio.Lock] = {}
         self.is_woken = False
         self._all_waits = Stopwatch()
         self._nested_waits: dict[str, Stopwatch] = {}
         records = [
             read_value(step) for step in list(history.steps.values()) if step.name.startswith(THROTTLED)
         ]
+        last = {record["call"]: record for record in records}
         for record in records:
             is_open = history.steps.keys().isdisjoint((record["call"], FAILED + record["call"]))
             # The records of 1.2 have no "since". Its jobs start anew at the time that they booked.
             if is_open and "since" in record:
                 since, until = from_ms(record["since"]), from_ms(record["until"])
-                self.usage[record["booking"]] = Usage(Stage.RESUMED, since=since, until=until)
+                is_last = (
+                    record is last[record["call"]]
+                )  # Otherwise the call has since waited for another limit.
+                self.usage[record["booking"]] = Usage(
+                    Stage.RESUMED, since=since, until=until if is_last else None
+                )
 
     def join_lines(
         self,
@@ -161,7 +185,9 @@ class Throttles:
             if ready_at and (park := usage.pending_park) and park.until in awaited:
                 must_alternate = usage.has_called and _has_too_many_keys(run, services, park.limit)
                 place = None if must_alternate else job.ready_at or job.inserted_at
-                waiter = step_lines.build_waiter(ready_at, job.leased_by, park.units, place)
+                waiter = step_lines.build_waiter(
+                    ready_at, job.leased_by, park.units, place, amount=park.amount
+                )
                 join = partial(services.storage.join_step_line, ticket=park.ticket)
                 with run.engine():
                     write(join, park.limit, park.name, waiter)

@@ -41,9 +41,9 @@ from django_belay.exceptions import (
 from django_belay.inputs.containers import copy_value
 from django_belay.records.child_work import AWAITED_KEY
 from django_belay.records.lines import may_have_turn
-from django_belay.records.reserved import CALLED, SERIAL_ANCESTOR_KEY, SPAWN, SPAWN_INPUT
+from django_belay.records.reserved import CALLED, SERIAL_ANCESTOR_KEY, SPAWN, SPAWN_INPUT, UNDOING_KEY
 from django_belay.records.retention import inherit_periods
-from django_belay.records.shared_budget import get_child_meta
+from django_belay.records.shared_budget import get_child_meta, is_undoing
 from django_belay.records.step_history import Header, read_value
 from django_belay.records.tags import get_tags, inherit_tags
 from django_belay.registry import get_key
@@ -189,6 +189,9 @@ class ChildJobs:
             for index, arguments in enumerate(inputs)
         ]
         inherited = get_child_meta(self._run.job, is_cancelled=self._calls.cleanup.is_requested)
+        is_undo = self._calls.cleanup.is_requested or is_undoing(self._run.job)
+        if is_undo and any(quotas[0].is_cap for quotas in services.options.rates.values()):
+            inherited[UNDOING_KEY] = True
         if may_have_turn(self._run.job):
             inherited[SERIAL_ANCESTOR_KEY] = True
         if rows:

@@ -27,6 +27,7 @@ from django_belay.records.reserved import (
     SPAWN,
     SPAWN_INPUT,
     THROTTLED,
+    UNCONFIRMED,
     UNDO,
     WOKE,
     Place,
@@ -56,6 +57,7 @@ RUN_DEPENDENT = (
     SAVED,
     SHARING,
     THROTTLED,
+    UNCONFIRMED,
     UNDO,
 )
 _CALLS = select(Place.STEP, Trait.CALL)

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope
@@ -27,7 +27,8 @@ from django_belay.exceptions import Cancel, JobNotFound, LeaseLost, Snooze
 from django_belay.records import acceptance
 from django_belay.records.cleanup import REPLACED
 from django_belay.records.encrypted_data import decrypt_step, decrypt_steps, encrypt_step
-from django_belay.records.reserved import RULES
+from django_belay.records.quotas import LimitKey, Quota
+from django_belay.records.reserved import COST, RULES
 from django_belay.records.step_history import (
     Header,
     add_header_rules,
@@ -52,6 +53,7 @@ class StepRecords:
         defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
         is_replaced: Whether a fork that replaces the job requested its cancellation.
         has_tasks: Whether the run has several tasks, which must observe the records in their stored order.
+        caps: The caps that each call of a step is charged to, and its keys.
         write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
@@ -65,6 +67,7 @@ class StepRecords:
         self._earlier_calls: EarlierCalls | None = None
         self._load_lock = threading.Lock()
         self.write_lock = threading.RLock()
+        self.caps: dict[str, Sequence[tuple[LimitKey, Quota]]] = {}
         self._used: dict[str, object] = {}
         self.is_secret = is_encrypted(run.job.input)
         self._budgets = Budgets(run, services)
@@ -298,8 +301,13 @@ class StepRecords:
         return replace(written, value=decrypt_step(name, written.value, self.keys))
 
     def _store(self, storage: Storage, step: NewStep) -> StepWritten:
-        """Record a step and charge its cost to every budget that includes the job."""
+        """Record a step and charge its cost to every budget that includes the job, and to its caps."""
         job, ancestors = self._run.job, self._budgets.ancestors if step.has_cost else ()
+        put, now = storage.put_step, self._services.clock.now()
+        if self.caps and step.has_cost:
+            call = step.name.removeprefix(COST).rpartition(":")[0] if is_reserved(step.name) else step.name
+            if charges := [(key, cap.get_period(now)) for key, cap in self.caps.get(call, ())]:
+                put = partial(put, charges=charges)
         if self._history and step.name in self._history.stored_names:
             step = replace(step, name=self._history.stored_names[step.name])
         if self._run.unrecorded_rules:
@@ -307,7 +315,7 @@ class StepRecords:
             if is_reserved(step.name) or not read_header_rules(step.value):
                 self._record_rules()
         try:
-            written = storage.put_step(job.id, step, ancestor_ids=ancestors, now=self._services.clock.now())
+            written = put(job.id, step, ancestor_ids=ancestors, now=now)
         except JobNotFound:
             raise LeaseLost from None
         # Any other storage is that of a transaction, which may roll back.

@@ -364,6 +364,9 @@ class Steps(StepCosts):
                 after_commit.enter_context(services.gate)
                 step, decoded, header = self._encode(spec, value, unrecorded_cost)
                 unrecorded_cost = FREE
+                if step.has_cost and step.name in self.caps:  # The transaction must not lock a cap's usage.
+                    self._write_marker(self._name_marker(step.name, step), step.name, step, CHARGED)
+                    step = replace(step, usd_micros=0, tokens=0)
                 self._committing.add(step.name)
                 self._renew_place(step.name)
                 written: StepWritten | PendingStep = self._put_in_transaction(storage, step, runner)

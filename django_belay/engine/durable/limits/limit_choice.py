@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 
 from django_belay.records.slices import to_ms
-from django_belay.records.step_limits import Refusal, StepLimit
+from django_belay.records.step_limits import CALL_TIME, Refusal, StepLimit
 from django_belay.records.step_lines import LEAD, WaiterName
 
 
@@ -26,6 +26,7 @@ class Situation:
     """A refused call.
 
     Attributes:
+        amount: Its estimate, in the limit's unit.
         asked_at: When it first asked in this run.
         max_wait: Its step's ``wait_in_place``.
         must_stay: Whether parking would repeat work, which might use up the limit again in every run.
@@ -49,16 +50,21 @@ class Situation:
     own: WaiterName
     front: Sequence[WaiterName]
     lead: timedelta = LEAD
+    amount: int = 0
 
 
 def choose(call: Situation) -> Choice:
     """Return whether to park or to wait. The first rule that applies decides."""
-    wait = call.refusal.find_room(call.limit, 1, call.now) - call.now
+    wait = call.refusal.find_room(call.limit, 1, call.now, call.amount) - call.now
     if call.is_woken and wait <= call.lead:
         return Choice.STAY
     if call.must_stay:
         is_long_pause = call.refusal.paused_until > to_ms(call.now + call.max_wait)
-        return Choice.PARK if is_long_pause else Choice.STAY
+        if call.refusal.is_held(call.limit):  # The calls that it waits for may need the job to park.
+            is_long = call.now - call.asked_at > CALL_TIME
+        else:
+            is_long = call.limit.cap is not None and wait > call.max_wait
+        return Choice.PARK if is_long or is_long_pause else Choice.STAY
     # With many callers, those that have used their grant must be the first to park.
     max_wait = 2 * call.max_wait if call.refusal.ahead and call.is_in_grant else call.max_wait
     if wait > max_wait or call.now - call.asked_at > 2 * call.max_wait:

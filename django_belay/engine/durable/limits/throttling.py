@@ -1,7 +1,8 @@
-"""Make each attempt of a ``@step(rate=...)`` call wait for a unit of its limit.
+"""Make each attempt of a ``@step(rate=...)`` call wait until its limits have room.
 
 ``records.step_limits`` and ``records.step_lines`` describe the stored state, ``limit_usage`` that of a run, and
-``limit_choice`` has the rules for parking. For example, 1,000 imports start under a limit of 10 a second:
+``units`` what a call takes. ``limit_choice`` has the rules for parking.
+ For example, 1,000 imports start under a limit of 10 a second:
 
 1. The first ten calls find room, and cost one round trip each.
 2. The next ones leave a ticket and wait in place. Each later call takes a new ticket, so their jobs alternate.
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
@@ -25,15 +27,17 @@ from functools import partial
 from typing import Any, NoReturn
 
 from django_belay.contract.names import job_scope
-from django_belay.engine.durable.calls.limit_usage import PendingPark, Stage, Throttles
+from django_belay.engine.caller.step_definition import CostOption
+from django_belay.engine.durable.calls.limit_usage import PendingPark, Stage, Throttles, Usage
 from django_belay.engine.durable.concurrency.activity import GRACE_S
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.limits.limit_choice import Choice, Situation, choose
+from django_belay.engine.durable.limits.units import Demand, Units
 from django_belay.engine.durable.waits.step_waits import StepWait
-from django_belay.engine.limits.recount import Recount, is_late_start
 from django_belay.engine.waiting.held_slots import Hold
 from django_belay.exceptions import Interrupt
 from django_belay.records import step_lines
+from django_belay.records.quotas import Quota
 from django_belay.records.reserved import IN_LINE, THROTTLED
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_limits import (
@@ -55,6 +59,8 @@ FIRST_FALLBACK, LATER_FALLBACK = timedelta(minutes=45), timedelta(days=1)
 MAX_PRIORITY = 1_000
 #: When a woken job starts, its ticket is backdated by this much. That is longer than any ticket from a line lasts.
 HEAD_START = timedelta(minutes=1)
+#: A call that waits for others to end asks again after this time, and as long again for each ticket ahead of it.
+POLL = timedelta(milliseconds=50)
 #: A pause is limited to this or the period, in case a header was misread.
 MAX_PAUSE = timedelta(days=1)
 
@@ -72,36 +78,52 @@ class Throttled(Interrupt):
 
 
 class Throttle:
-    """The rate limit of one call."""
+    """The limits of one call. It waits for one at a time, which is the first that has refused it."""
 
     def __init__(
         self,
         job_run: DurableRun,
-        limit: StepLimit,
+        demand: Demand,
         call: str,
         parents: Sequence[str],
         wait_in_place: float | None,
     ) -> None:
-        self._job_run, self._limit, self._call, self._parents = job_run, limit, call, parents
-        self._services, self._rates = job_run.services, [quota.rate for quota in limit.quotas]
-        self._job = job_run.run.job
+        self._job_run, self._demand, self._call, self._parents = job_run, demand, call, parents
+        self._services, self._job = job_run.services, job_run.run.job
         self._max_wait = timedelta(seconds=DEFAULT_WAIT_S if wait_in_place is None else wait_in_place)
         with job_run.calls.creation_lock:
             job_run.throttles = job_run.throttles or Throttles(job_run.calls.history)
             self._throttles = job_run.throttles
-            self._usage = self._throttles.usage[limit.identity]
-            self._usage.calls.add(call)
+            self._usages = {limit: self._throttles.usage[limit.identity] for limit in demand.keys}
+            for usage in self._usages.values():
+                usage.calls.add(call)
+        if caps := [(key, limit.cap) for limit, key in demand.keys.items() if limit.cap]:
+            job_run.steps.caps[call] = caps
+        #: The limit that a ``RetryAfter`` pauses.
+        self.pausable = next((limit for limit in demand.keys if not limit.cap), None)
         # The state of the current attempt.
+        self._limit = self.pausable or next(iter(demand.keys))
         self._ticket = self._replaced_ticket = 0
         self._asked_at = self._services.clock.now()
         self._refusal: Refusal | None = None
-        self._counted_at: datetime | None = None
-        self._recount: Recount | None = None
-        self._is_exempt = False
+        self._current_units: Units | None = None
+
+    @property
+    def _usage(self) -> Usage:
+        return self._usages[self._limit]
+
+    @property
+    def _units(self) -> Units:
+        assert self._current_units is not None
+        return self._current_units
+
+    @property
+    def must_settle(self) -> bool:
+        return self._current_units is not None and self._current_units.must_settle
 
     def wait(self) -> None:
         """Return as soon as the step's function may start, or raise ``Throttled``."""
-        with self._waiting(), self._usage.thread_lock:
+        with self._waiting() as key, self._throttles.thread_locks.setdefault(key, threading.Lock()):
             while not self._may_start():
                 wait = self._advance()
                 if wait and not wait.run():
@@ -109,62 +131,86 @@ class Throttle:
 
     async def wait_async(self) -> None:
         call = self._job_run.coordinator.call
-        with self._waiting():
-            async with self._usage.task_locks[asyncio.get_running_loop()]:
+        with self._waiting() as key:
+            async with self._throttles.task_locks.setdefault(
+                (key, asyncio.get_running_loop()), asyncio.Lock()
+            ):
                 while not self._may_start():
                     wait = await call(self._advance)
                     if wait and not await wait.run_async():
                         await call(partial(self._park, was_asked=True))
 
+    def watch_cost(self, cost: CostOption) -> CostOption:
+        """Return a ``cost`` option that also corrects the current attempt's estimate."""
+        return partial(self._units.note_cost, cost) if cost is not None and self.must_settle else cost
+
+    def settle(self) -> None:
+        """End an attempt that ``must_settle``. This blocks."""
+        self._units.end()
+
     def pause(self, delay: timedelta) -> None:
-        """Hold back all callers of the limit. This blocks."""
-        until = self._services.clock.now() + min(
-            delay, max(MAX_PAUSE, *(quota.cycle for quota in self._limit.quotas))
-        )
+        """Hold back all callers of the ``pausable`` limit. This blocks."""
+        limit = self.pausable
+        assert limit is not None
+        until = self._services.clock.now() + min(delay, max(MAX_PAUSE, *map(limit.get_cycle, limit.quotas)))
         with self._job_run.run.engine():
-            pause = (self._limit.pause_bucket, to_ms(until), 1)
-            self._job_run.write(self._services.storage.debit_counters, [pause])
+            self._job_run.write(
+                self._services.storage.debit_counters, [(limit.pause_bucket, to_ms(until), 1)]
+            )
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _waiting(self) -> Iterator[object]:
+        """Begin an attempt, and yield the key of its lock. A call must not wait behind one that waits for its step."""
         self._ticket = self._replaced_ticket = 0
-        self._counted_at = self._recount = None
-        self._is_exempt = False
+        self._current_units = Units(self._job_run, self._throttles, self._demand, self._call, self._parents)
         try:
-            self._usage.waiting.add(self._call)
+            for usage in self._usages.values():
+                usage.waiting.add(self._call)
             with self._job_run.run.timeout_paused(), self._throttles.waiting(self._parents):
-                yield
+                yield *self._usages, *self._units.call.enclosing
         finally:
-            self._usage.waiting.discard(self._call)
+            for usage in self._usages.values():
+                usage.waiting.discard(self._call)
 
     # Taking a unit.
 
     def _may_start(self) -> bool:
-        if self._counted_at is None:
-            return self._is_exempt
-        return not is_late_start(self._counted_at, self._rates, self._services.clock.now())
+        return self._units.counted_at is not None and not self._units.is_late
 
     def _advance(self) -> StepWait | None:
-        """Get a unit that counts from now, or return the wait before the next try. This blocks."""
+        """Get units that count from now, or return the wait before the next try. This blocks."""
         self._job_run.calls.check_stop()
         with self._job_run.run.engine():
-            if self._counted_at is not None:
-                self._move_unit(self._counted_at)
+            if self._units.counted_at is not None:
+                self._units.move()
                 return None
-            if self._usage.stage is Stage.RESUMED:
-                self._read_wake_up()
-            elif self._usage.pending_park and not self._must_stay():
-                self._share_park(self._usage.pending_park)
-            is_turn = self._usage.stage is Stage.WOKEN and self._usage.wake_ticket != 0
+            self._find_turn()
+            turns = [
+                usage for usage in self._usages.values() if usage.stage is Stage.WOKEN and usage.wake_ticket
+            ]
             self._refusal = self._job_run.write(self._take_unit)
-            if self._refusal is None and self._services.queues.weights and not is_turn:
-                self._count_share()
+            for limit in self._usages if self._refusal is None and self._services.queues.weights else ():
+                if not limit.cap and self._usages[limit] not in turns:
+                    self._count_share(limit)
         return None if self._refusal is None else self._plan_wait(self._refusal)
 
-    def _count_share(self) -> None:
+    def _find_turn(self) -> None:
+        """Turn to the limit that has woken the job, if any. The turn at a cap doesn't count at other limits."""
+        current = self._limit
+        for limit, usage in self._usages.items():
+            self._limit = limit
+            if usage.stage is Stage.RESUMED:
+                self._read_wake_up()
+            elif usage.pending_park and limit in self._units.limits and not self._must_stay():
+                self._share_park(usage.pending_park)
+            if usage.stage is Stage.WOKEN and not (self._ticket or limit.cap):
+                current = self._limit
+        self._limit = current
+
+    def _count_share(self, limit: StepLimit) -> None:
         """Have the line charge the job's queue for a call that it didn't wake the job for."""
-        queue = step_lines.get_queue_prefix(self._limit.key_hash, self._job.queue)
-        counter = step_lines.get_share_counter(self._limit.name, queue, self._services.clock.now())
+        queue = step_lines.get_queue_prefix(limit.key_hash, self._job.queue)
+        counter = step_lines.get_share_counter(limit.name, queue, self._services.clock.now())
         self._job_run.write(self._services.storage.debit_counters, [(*counter, 1)])
 
     def _read_wake_up(self) -> None:
@@ -197,14 +243,22 @@ class Throttle:
         lifetime_s = (
             0 if self._services.skips_backoffs else get_ticket_lifetime_s(self._ticket, now + 2 * RENEWAL)
         )
-        refusal = self._services.storage.take_step_unit(
-            self._limit, self._ticket, lifetime_s=lifetime_s, replaces=self._replaced_ticket, now=now
+        has_turn = not any(limit.has_amounts for limit in self._usages) or self._has_turn()
+        refusal = self._units.take(
+            self._ticket, lifetime_s=lifetime_s, replaces=self._replaced_ticket, has_turn=has_turn, now=now
         )
         self._replaced_ticket = 0
-        if refusal is None:
-            self._counted_at, self._recount = now, None
-            self._usage.note_unit(self._limit)
+        for limit, usage in self._usages.items():
+            if refusal is None:
+                usage.note_unit(limit)
+            elif refusal.name == limit.name:
+                self._limit = limit
         return refusal
+
+    def _has_turn(self) -> bool:
+        """Return whether the call may pass the estimates at the front of a line, where it has waited or can't wait."""
+        has_waited = self._usage.stage is Stage.WOKEN or self._is_in_grant()
+        return (has_waited and not self._limit.cap) or self._must_stay()
 
     def _make_ticket(self) -> int:
         """Return a ticket that is ordered by priority and weight if no job is parked, and otherwise by time.
@@ -216,6 +270,10 @@ class Throttle:
         precede the jobs that were woken later, which may have no slot.
         """
         usage = self._usage
+        if self._units.enclosing:  # The other callers may be waiting for its step to end.
+            return make_ticket(self._job.id, self._asked_at - 2 * HEAD_START)
+        if self._limit.cap:
+            return make_ticket(self._job.id, self._asked_at)
         if usage.stage is Stage.WOKEN:
             since = get_ticket_time(usage.wake_ticket) - HEAD_START if usage.wake_ticket else usage.since
             return make_ticket(self._job.id, since or self._asked_at)
@@ -228,18 +286,6 @@ class Throttle:
         minutes = rank if usage.front == [] else 0
         return make_ticket(self._job.id, self._asked_at + timedelta(minutes=minutes))
 
-    def _move_unit(self, counted_at: datetime) -> None:
-        """Count the unit of a late start from now, or give it back if another call may have used it. This blocks."""
-        clock, debit = self._services.clock, self._services.storage.debit_counters
-        recount = self._recount = Recount(self._rates, clock.now(), self._recount)
-        recount.move(1, counted_at, self._limit.list_slices)
-        if debits := recount.list_debits():
-            self._job_run.write(debit, debits)
-        self._counted_at = recount.counted_at
-        if clock.now() >= recount.expires_at:
-            self._job_run.write(debit, [(*row, -1) for row in self._limit.list_slices(recount.counted_at)])
-            self._counted_at = None
-
     # Waiting in place.
 
     def _plan_wait(self, refusal: Refusal) -> StepWait | None:
@@ -248,13 +294,17 @@ class Throttle:
         is_woken, must_stay = usage.stage is Stage.WOKEN, self._must_stay()
         if not (is_woken or must_stay):
             usage.front = self._read_front()
-        now = self._services.clock.now()
+        now, is_held = self._services.clock.now(), refusal.is_held(self._limit)
+        amount = self._limit.get_amount(self._units.call)
+        # drain() can't skip a cap or another call. Only the job's own calls can end while it waits.
+        is_skipped = skips_waits and not (is_held or self._limit.cap)
         situation = Situation(
             limit=self._limit,
             refusal=refusal,
             now=now,
             asked_at=self._asked_at,
-            max_wait=self._max_wait,
+            amount=amount,
+            max_wait=timedelta(0) if skips_waits and not is_skipped else self._max_wait,
             must_stay=must_stay,
             is_woken=is_woken,
             is_in_grant=self._is_in_grant(),
@@ -267,8 +317,8 @@ class Throttle:
         choice = choose(situation)
         if choice is Choice.PARK:
             self._park(was_asked=False)
-        if skips_waits:
-            self._is_exempt = True
+        if is_skipped:
+            self._units.skip_wait(self._limit, refusal)
             return None
         if choice is Choice.WAIT and (ticket := self._make_ticket()) != self._ticket:
             self._replaced_ticket, self._ticket = self._ticket, ticket
@@ -284,7 +334,13 @@ class Throttle:
             is_woken=self._throttles.is_woken,
         )
         until = now + (SEARCH_INTERVAL if hold.is_working else RENEWAL)  # Those steps may soon finish.
-        return StepWait(self._job_run, min(refusal.find_room(self._limit, 1, now), until), hold)
+        if is_held:
+            until = min(until, now + POLL * (1 + refusal.ahead))
+        if skips_waits:  # The clock may be frozen.
+            self._asked_at -= until - now
+        return StepWait(
+            self._job_run, min(refusal.find_room(self._limit, 1, now, amount), until), hold, is_held
+        )
 
     def _has_other_running_steps(self) -> bool:
         """Return whether a step is running that neither encloses this call nor waits for a limit."""
@@ -321,23 +377,29 @@ class Throttle:
         is_next = usage.since is None and usage.front == []
         since = usage.since = usage.since or self._asked_at
         refusal = self._refusal if is_next else self._refusal.without_tickets()
-        room_at = refusal.find_room(self._limit, 1, now)
+        amount = self._limit.get_amount(self._units.call)
+        room_at = refusal.find_room(self._limit, 1, now, amount)
         earliest = max(room_at, now + RENEWAL)
         # A job that comes from a sleep or a signal may make only one call before its next wait.
         units = self._count_grant_units() if usage.served or usage.has_grant else 1
         units = max(units, min(len(usage.waiting), self._limit.allowed))
+        if self._limit.max_running:  # Calls that follow each other need only one running unit.
+            units = 1
         with self._job_run.run.engine():
             if usage.until is None or usage.until <= earliest:
                 fallback = FIRST_FALLBACK if now - since < FIRST_FALLBACK else LATER_FALLBACK
                 until = earliest if is_next else earliest + fallback
                 usage.until = from_ms(to_ms(until))
-                self._record_wait(since, usage.until)
+                self._record_wait(
+                    since, usage.until, self._refusal.without_tickets().find_blocking(self._limit, amount)
+                )
             if self._job_run.root.live_tasks:  # Joining the line would delete the ticket too late.
                 self._job_run.write(self._services.storage.drop_step_ticket, self._limit, self._ticket)
         park = PendingPark(
             limit=self._limit,
             name=self._get_waiter_name(since),
             units=units,
+            amount=amount,
             ticket=self._ticket,
             until=usage.until,
             began_at=now,
@@ -387,7 +449,7 @@ class Throttle:
         )
         return step_lines.get_waiter_name(group, since, job.id)
 
-    def _record_wait(self, since: datetime, until: datetime) -> None:
+    def _record_wait(self, since: datetime, until: datetime, quota: Quota | None) -> None:
         steps, number = self._job_run.steps, 1
         while f"{THROTTLED}{self._call}:{number}" in steps.history.steps:
             number += 1
@@ -398,4 +460,8 @@ class Throttle:
             "since": to_ms(since),
             "until": to_ms(until),
         }
+        if quota:
+            record["quota"] = quota.signature
+        if self._limit.is_per_key and not steps.is_secret:
+            record["key"] = self._demand.keys[self._limit].key
         steps.record(f"{THROTTLED}{self._call}:{number}", record)

@@ -30,6 +30,7 @@ from django_belay.engine.durable.compensations import undo
 from django_belay.engine.durable.history.exception_records import store_exception
 from django_belay.engine.durable.history.steps import StepSpec
 from django_belay.engine.durable.limits.throttling import Throttled
+from django_belay.engine.durable.limits.unconfirmed import check_wait_at_cap
 from django_belay.engine.durable.step_calls import argument_watch, step_retries
 from django_belay.engine.durable.step_calls.admission import admit, admit_async
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
@@ -134,6 +135,8 @@ class LiveCall:
             if call.definition.undo:
                 self._run.end_undoable(call.name)
             self._nested_errors.clear()
+            if call.throttle and call.throttle.must_settle:
+                call.throttle.settle()
 
     def _call_function(self, function: Callable[[], Any], sequence: CallSequence) -> Any:
         key, started_at, value = self._call.key, self._services.clock.now(), None
@@ -207,10 +210,15 @@ class LiveCall:
             if isinstance(error, Exception) and (until := await in_thread(partial(self._retry, error))):
                 raise _BackOff(until)  # noqa: B904
             raise
+        except GeneratorExit:  # The coroutine can no longer await.
+            call.throttle = None
+            raise
         finally:
             if call.definition.undo:
                 self._run.end_undoable(call.name)
             self._nested_errors.clear()
+            if call.throttle and call.throttle.must_settle:
+                await in_thread(call.throttle.settle)
 
     async def _await_function(self, function: Callable[[], Awaitable[Any]], sequence: CallSequence) -> Any:
         key, started_at, value = self._call.key, self._services.clock.now(), None
@@ -248,6 +256,8 @@ class LiveCall:
                 action = f"called step {call.name!r}"
                 call.job_run.refusals.check_guards(action, call.outer, call.key.get_runner())
             self._steps.look_up(call.name)
+            if self._steps.history.loaded and self._has_started_before():
+                check_wait_at_cap(call.job_run, call.name)
             self._calls.numbering.record_started(call.outer)
             services = self._services
             if self._owes_queue_units and not charge_retry(self._run, services):
@@ -292,10 +302,10 @@ class LiveCall:
         self._duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
     def _create_spec(self) -> StepSpec:  # Storing this would create a reference cycle.
-        name, definition = self._call.name, self._call.definition
+        name, definition, throttle = self._call.name, self._call.definition, self._call.throttle
         return StepSpec(
             name,
-            definition.cost,
+            throttle.watch_cost(definition.cost) if throttle else definition.cost,
             definition.atomic,
             self._encode,
             self._describe_result,
@@ -352,8 +362,8 @@ class LiveCall:
         job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
         backoff = options.backoff or services.options.backoff
         zero_delays = self._calls.backoffs.count_zero_delays(call.name, self._attempt_number - 1)
-        if call.throttle and has_retry_after(error):
-            note_pause(error, call.definition.rate or "")
+        if call.throttle and call.throttle.pausable and has_retry_after(error):
+            note_pause(error, call.throttle.pausable.name)
             call.throttle.pause(self._get_pause(error, backoff, job, zero_delays))
         declaration, self._first_declaration = self._first_declaration, None
         if declaration and not call.key.has_returned:

@@ -31,6 +31,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.limits.throttling import Throttle
+from django_belay.engine.durable.limits.units import Demand
 from django_belay.engine.durable.step_calls.argument_watch import watch_arguments
 from django_belay.engine.durable.step_calls.call_key import CallKey
 from django_belay.engine.durable.step_calls.identified_call import IdentifiedCall
@@ -39,7 +40,6 @@ from django_belay.engine.durable.step_calls.recorded_call import RecordedCall, i
 from django_belay.engine.durable.tasks import find_sequence, is_caller
 from django_belay.records.reserved import RETRY, STARTED
 from django_belay.records.step_history import Header, join_path
-from django_belay.records.step_limits import StepLimit
 
 
 def identify(
@@ -49,7 +49,7 @@ def identify(
     arguments: dict[str, str],
     objects: dict[str, Argument],
     values: dict[str, Any],
-    limit: StepLimit | None,
+    demand: Demand | None,
 ) -> IdentifiedCall:
     """Name a call, and check it against the step history. For an async function, this is before it is awaited.
 
@@ -89,7 +89,7 @@ def identify(
     header.schema = job_run.services.hooks.get_schema()
     key = CallKey(job_run, calls, definition, outer, header, occurrence)
     call = IdentifiedCall(job_run, calls, definition, name, outer, header, key, invocation, values, watch)
-    _announce(call, history, limit)
+    _announce(call, history, demand)
     if history.has_positions:
         RecordedCall(call).reach()
     calls.note_reached(name)
@@ -111,7 +111,7 @@ def _find_outer(steps: Steps, inherited: CallSequence, step: str, arguments: dic
     return sequence
 
 
-def _announce(call: IdentifiedCall, history: History, limit: StepLimit | None) -> None:
+def _announce(call: IdentifiedCall, history: History, demand: Demand | None) -> None:
     """Tell the parts of the run that follow every call, whether it is going to run or to be replayed."""
     job_run, calls, name, outer = call.job_run, call.calls, call.name, call.outer
     if history.loaded:
@@ -122,9 +122,9 @@ def _announce(call: IdentifiedCall, history: History, limit: StepLimit | None) -
         undo.note_call(job_run, call.definition, call.derive_outer_header(), call.values)
     while calls.steps.find(f"{RETRY}{name}:{call.next_attempt}"):
         call.next_attempt += 1
-    if limit:
+    if demand:
         call.throttle = Throttle(
-            job_run, limit, name, outer.parents, call.create_policy().options.wait_in_place
+            job_run, demand, name, outer.parents, call.create_policy().options.wait_in_place
         )
 
 

@@ -18,11 +18,12 @@ CHECK_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class StepWait:
-    """A backoff, or a wait for a rate limit."""
+    """A backoff, or a wait for a rate limit. ``drain()`` skips it, unless it ``is_for_calls`` that are running."""
 
     job_run: DurableRun
     until: datetime
     hold: Hold
+    is_for_calls: bool = False
 
     @classmethod
     def for_backoff(cls, job_run: DurableRun, until: datetime) -> StepWait:
@@ -54,7 +55,7 @@ class StepWait:
 
     def _split(self) -> Iterator[float]:
         services = self.job_run.services
-        if services.skips_backoffs:
+        if services.skips_backoffs and not self.is_for_calls:
             return
         left_s = (self.until - services.clock.now()).total_seconds()
         deadline = time.monotonic() + left_s

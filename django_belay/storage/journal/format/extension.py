@@ -23,7 +23,7 @@ SCHEMA: Final = 1
 MAX_BODY_BYTES: Final = 8_388_608
 MARKS: Final = ("begin", "commit", "abort")
 TABLES: Final = frozenset(
-    {"steps", "events", "signals", "rate", "queues", "crons", "slots", "answers", "ids"}
+    {"steps", "events", "signals", "rate", "queues", "crons", "slots", "usage", "answers", "ids"}
 )
 
 

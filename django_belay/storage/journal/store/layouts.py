@@ -21,6 +21,8 @@ ENCODED_FIELDS: Final = {
     "ClearSignal": "target name",
     "Control": "target action",
     "Enqueue": "jobs workflow_id history is_key_optional ids + replaces is_unused_id",
+    "EraseUsage": "key",
+    "PutCap": "key usd_micros tokens",
     "PutSignal": "target name payload",
     "RecordStep": "job_id step ancestor_ids",
     "RetryWorkflow": "workflow_id cancelled + confirm deadline",
@@ -33,6 +35,7 @@ ENCODED_FIELDS: Final = {
     "Reschedule": "ready_at + keeps_waits deadline",
     "Retry": "usd_micros tokens include_children + force after_compensations confirm deadline excludes_children",
     "Unfreeze": "+ confirm deadline",
+    "LimitKey": "name key schema",
     "NewDeadline": "at after if_overdue",
     "NewJob": (
         "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name "

@@ -23,7 +23,7 @@ from django_belay.storage.base.waking import Preview, Search
 
 from .control import has_time_from_line
 from .operations import Operations, atomic, locked
-from .rates import delete_ticket, put_ticket
+from .rates import delete_ticket, put_ticket, read_limit
 from .timestamps import to_datetime
 from .transaction import Transaction
 from .transitions import change, signal_key, write_signal
@@ -92,7 +92,7 @@ class StepLineOperations(Operations):
         state = _read_state(txn, limit)
         if state is None:
             return None
-        search = Search(_Reader(txn, limit), limit, state, lead=lead, now=now)
+        search = Search(_Reader(txn, limit), limit, state, read_limit(txn, limit), lead=lead, now=now)
         search.run(txn.memory.read_counts, skipped, weights)
         for wake in search.wakes:
             _wake(txn, limit, wake)
@@ -128,8 +128,15 @@ class StepLineOperations(Operations):
         counts = []
         for state in heapq.nsmallest(waking.MAX_UNATTENDED, unattended, key=lambda state: state.due):
             limit = state.get_limit(signatures)
-            preview = Preview(_Reader(txn, limit), limit, deepcopy(state), lead=timedelta(0), now=now)
-            counts += preview.count(txn.memory.read_counts)
+            preview = Preview(
+                _Reader(txn, limit),
+                limit,
+                deepcopy(state),
+                read_limit(txn, limit),
+                lead=timedelta(0),
+                now=now,
+            )
+            counts += preview.count()
         return counts
 
 
@@ -152,7 +159,7 @@ def _wake(txn: Transaction, limit: StepLimit, wake: Wake) -> None:
     else:
         change(txn, row, transition.wake(wake.ready_at))
     if wake.ticket is not None:
-        put_ticket(txn, limit, wake.ticket, wake.lifetime_s)
+        put_ticket(txn, limit, wake.ticket, wake.lifetime_s, wake.waiter.amount)
     if wake.notice is not None:
         write_signal(txn, job_scope(row["id"]), IN_LINE, wake.notice)
 

@@ -12,8 +12,10 @@ from django_belay.contract.job import JSON, Event, RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import Inbox, has_continued
+from django_belay.records.quotas import LimitKey
 from django_belay.storage.base import SHORT_HISTORY_STEPS, SHORT_STEP_BYTES, NewStep, StepWritten
 
+from . import caps
 from .inboxes import find_last_job
 from .operations import Operations, atomic, locked
 from .row import Row, check_numbers, pack, row_to_job, unpack
@@ -57,9 +59,15 @@ class StepOperations(Operations):
         return _find_step(txn, job_id, name)
 
     def put_step(
-        self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
+        self,
+        job_id: int,
+        step: NewStep,
+        *,
+        ancestor_ids: Sequence[int] = (),
+        charges: Sequence[tuple[LimitKey, str]] = (),
+        now: datetime,
     ) -> StepWritten:
-        written = self._put_step(job_id, step, ancestor_ids, now=now)
+        written = self._put_step(job_id, step, ancestor_ids, charges, now=now)
         if written.value is None and self._is_resent:  # Stored responses omit values.
             recorded: Any = step if written.inserted else self.find_step(job_id, step.name)
             return replace(written, value=recorded.value)
@@ -67,7 +75,14 @@ class StepOperations(Operations):
 
     @atomic("put_step")
     def _put_step(
-        self, txn: Transaction, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
+        self,
+        txn: Transaction,
+        job_id: int,
+        step: NewStep,
+        ancestor_ids: Sequence[int],
+        charges: Sequence[tuple[LimitKey, str]],
+        *,
+        now: datetime,
     ) -> StepWritten:
         """Record a step and add its cost to the spending of the job and the given ancestors (§8.2).
 
@@ -85,6 +100,7 @@ class StepOperations(Operations):
                 charged["spent_usd_micros"] += step.usd_micros
                 charged["spent_tokens"] += step.tokens
                 check_numbers(charged)
+            caps.charge(txn, charges, step.usd_micros, step.tokens)
         existing = _find_step(txn, job_id, step.name)
         if existing is not None:
             return StepWritten(value=existing.value, inserted=False, status=to_run_status(row))

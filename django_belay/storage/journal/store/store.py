@@ -25,6 +25,7 @@ from django_belay.storage.journal.files.journal import Journal
 from . import lines, responses, succession, transitions
 from .acks import AckOperations
 from .capacity import Capacity
+from .caps import CapOperations
 from .claims import ClaimOperations
 from .control import ControlOperations
 from .insert import InsertOperations
@@ -54,6 +55,7 @@ class JournalOperations(
     ControlOperations,
     InsertOperations,
     RateOperations,
+    CapOperations,
     StepLineOperations,
     RuntimeOperations,
     MessageOperations,

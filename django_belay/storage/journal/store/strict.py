@@ -57,6 +57,7 @@ _TABLES: Final[Mapping[str, str]] = {
     "events": "events",
     "signals": "signals",
     "rate": "rate limits",
+    "usage": "caps",
     "queues": "configuring or pausing queues at runtime",
     "crons": "schedules",
     "slots": "schedules",

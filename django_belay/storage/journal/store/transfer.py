@@ -21,6 +21,7 @@ from django_belay.storage.transfer import (
 )
 
 from . import transitions
+from .caps import usage_key
 from .memory import rate_key
 from .row import check_numbers, check_payloads, row_to_job
 from .store import JournalStore
@@ -131,6 +132,8 @@ def _key(table: str, row: Mapping[str, Any]) -> str:
         return transitions.signal_key(row["scope"], row["name"])
     if table == "rate":
         return rate_key(row["bucket"], row["window_start"])
+    if table == "usage":
+        return usage_key(row["name"], row["period"], row["key_hash"])
     name: str = row["name"]
     return name
 

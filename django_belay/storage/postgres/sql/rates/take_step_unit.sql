@@ -1,48 +1,43 @@
--- take_step_unit · belay_rate primary key
--- Apply the rules of records.step_limits. Only a refusal returns rows, one for each quota. The caller holds their locks.
--- The null LIMIT and the series make the planner use the index, whatever the statistics.
-WITH quotas AS MATERIALIZED (
-  SELECT q.position, q.bucket, q.slice, q.allowed, s.expiries, s.counts, s.used
-    FROM unnest((SELECT %(buckets)s::text[]), (SELECT %(slices)s::bigint[]), (SELECT %(allowances)s::bigint[]),
-                (SELECT %(first_slices)s::bigint[]), (SELECT %(last_slices)s::bigint[]))
-         WITH ORDINALITY AS q(bucket, slice, allowed, first_slice, last_slice, position),
-         LATERAL (
-           SELECT COALESCE(array_agg(r.window_start ORDER BY r.window_start), ARRAY[]::bigint[]) AS expiries,
-                  COALESCE(array_agg(r.count ORDER BY r.window_start), ARRAY[]::int[]) AS counts,
-                  COALESCE(sum(r.count), 0) AS used
-             FROM (SELECT r.window_start, r.count FROM belay_rate AS r, generate_series(1, (SELECT 1))
-                    WHERE r.bucket = q.bucket AND r.count > 0 AND r.window_start BETWEEN q.first_slice AND q.last_slice
-                    ORDER BY r.window_start LIMIT (SELECT NULL::int)) AS r
-         ) AS s
-),
-{tickets},
-pause AS MATERIALIZED (
-  SELECT r.window_start FROM belay_rate AS r, generate_series(1, (SELECT 1))
-   WHERE r.bucket = (SELECT %(pause_bucket)s::text) AND r.window_start > (SELECT %(now_ms)s::bigint)
-   ORDER BY r.window_start DESC LIMIT 1
-),
+-- take_step_unit · the primary keys of belay_rate, belay_signals, belay_jobs and belay_x_usage
+-- Apply the rules of records.step_limits, and return the state of the first limit that refuses, if any.
+-- The caller holds the locks of all quotas.
+WITH {limit_states},
 refusal AS MATERIALIZED (
-  SELECT s.ahead, s.paused_until
-    FROM (SELECT (SELECT min(allowed - used) FROM quotas) AS free,
-                 (SELECT count(*) FROM tickets
-                   WHERE ticket < (SELECT %(ticket)s::bigint) AND ticket <> (SELECT %(replaces)s::bigint)) AS ahead,
-                 COALESCE((SELECT window_start FROM pause), 0) AS paused_until) AS s
-   WHERE s.paused_until > 0 OR s.ahead >= s.free
+  SELECT s.*, l.ticket_bucket, l.amount_bucket, l.amount
+    FROM states AS s JOIN limits AS l USING (position)
+   WHERE s.paused_until > 0
+      OR s.running + s.ahead >= l.max_running
+      OR s.spent + s.running_amount + s.ahead_amount >= COALESCE(s.own_cap, l.cap)
+      OR (SELECT bool_or(q.used + CASE WHEN q.is_tokens THEN s.ahead_amount ELSE s.ahead END + q.needed > q.allowed)
+            FROM windows AS q WHERE q.position = s.position)
+   ORDER BY s.position LIMIT 1
 ),
 debit AS (
-  SELECT bucket, slice AS window_start, 1::bigint AS amount FROM quotas WHERE NOT EXISTS (TABLE refusal)
+  SELECT bucket, slice AS window_start, amount FROM windows WHERE amount > 0 AND NOT EXISTS (TABLE refusal)
 ),
 debited AS ({debit}),
+held AS (
+  INSERT INTO belay_signals (scope, name, payload, inserted_at)
+  SELECT l.hold_scope, %(hold)s::text, l.hold, %(now)s::timestamptz FROM limits AS l
+   WHERE l.hold_scope IS NOT NULL AND NOT EXISTS (TABLE refusal)
+  ON CONFLICT (scope, name) DO NOTHING
+),
+abandoned AS (
+  DELETE FROM belay_signals AS s WHERE s.ctid = ANY (ARRAY (SELECT tid FROM holds WHERE NOT is_leased))
+),
 dropped AS (
   DELETE FROM belay_rate AS r
    WHERE r.ctid = ANY (ARRAY (
-           SELECT tid FROM tickets
-            WHERE ticket IN ((SELECT %(ticket)s::bigint), (SELECT %(replaces)s::bigint))
-              AND (window_start <> (SELECT %(ticket_key)s::bigint) OR NOT EXISTS (TABLE refusal))))
+           SELECT t.tid FROM tickets AS t
+            WHERE t.ticket IN ((SELECT %(ticket)s::bigint), (SELECT %(replaces)s::bigint))
+              AND (t.window_start <> (SELECT %(ticket_key)s::bigint)
+                   OR t.position IS DISTINCT FROM (SELECT position FROM refusal))))
 ),
 waiting AS (
   INSERT INTO belay_rate (bucket, window_start, count)
-  SELECT %(ticket_bucket)s::text, %(ticket_key)s::bigint, %(lifetime_s)s::int FROM refusal
+  SELECT ticket_bucket, %(ticket_key)s::bigint, %(lifetime_s)s::int FROM refusal
+   UNION ALL
+  SELECT amount_bucket, %(ticket_key)s::bigint, amount FROM refusal WHERE amount_bucket IS NOT NULL
   ON CONFLICT (bucket, window_start) DO UPDATE SET count = excluded.count
 )
-SELECT q.expiries, q.counts, f.ahead, f.paused_until FROM refusal AS f, quotas AS q ORDER BY q.position
+SELECT name, slices, ahead, ahead_amount, paused_until, running, running_amount, spent, own_cap FROM refusal

@@ -7,7 +7,7 @@ wakes AS MATERIALIZED (
   SELECT j.tid, w.*
     FROM json_to_recordset((SELECT %(wakes)s::json))
            AS w (id bigint, name text, state text, until timestamptz, ready_at timestamptz,
-                 ticket_key bigint, lifetime_s int, notice jsonb),
+                 ticket_key bigint, lifetime_s int, amount int, notice jsonb),
          LATERAL (SELECT j.ctid AS tid FROM belay_jobs AS j
                    WHERE j.id = w.id AND j.state || '' = w.state AND j.ready_at + interval '0' = w.until
                      FOR NO KEY UPDATE SKIP LOCKED) AS j
@@ -19,10 +19,12 @@ wakes AS MATERIALIZED (
          await_scope = CASE WHEN j.state = 'paused' THEN j.await_scope END,
          await_name = CASE WHEN j.state = 'paused' THEN j.await_name END
     FROM wakes AS w WHERE j.ctid = w.tid
-  RETURNING j.id, j.queue, j.state, w.name, w.ticket_key, w.lifetime_s, w.notice
+  RETURNING j.id, j.queue, j.state, w.name, w.ticket_key, w.lifetime_s, w.amount, w.notice
 ), tickets AS (
   INSERT INTO belay_rate (bucket, window_start, count)
   SELECT %(ticket_bucket)s::text, w.ticket_key, w.lifetime_s FROM woken AS w WHERE w.ticket_key IS NOT NULL
+   UNION ALL
+  SELECT %(amount_bucket)s::text, w.ticket_key, w.amount FROM woken AS w WHERE w.ticket_key IS NOT NULL AND w.amount > 0
   ON CONFLICT (bucket, window_start) DO UPDATE SET count = excluded.count
 ), notices AS (
   INSERT INTO belay_signals (scope, name, payload, inserted_at)

@@ -8,4 +8,5 @@ SELECT (SELECT count(*) FROM belay_jobs),
                                UNION SELECT x.name FROM belay_x_queues AS x WHERE x.paused
                                UNION SELECT p.name FROM belay_x_queue_pauses AS p) AS n),
        (SELECT count(*) FROM belay_crons),
-       (SELECT count(*) FROM belay_x_cron_slots)
+       (SELECT count(*) FROM belay_x_cron_slots),
+       (SELECT count(*) FROM belay_x_usage)
