@@ -37,7 +37,7 @@ from django_belay.schedules import Schedule
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
 from .formatting import format_timestamp, schedule_badge, schedule_expression, with_problem
-from .object_actions import ObjectAction, Result, describe_values
+from .object_actions import ObjectAction, Result, SnapshotForm, describe_values, reject_stale
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
@@ -58,7 +58,7 @@ _PAYLOAD_FIELDS: Final = ("input", "partition_key", "unique", "meta")
 PREVIEW_RUNS: Final = 10
 
 
-class CronForm(forms.Form):
+class CronForm(SnapshotForm):
     """A form for changing ``schedule``, or for adding a schedule if it is ``None``.
 
     Encrypted values and values that the user may not view are not displayed. They are preserved unless the
@@ -355,6 +355,8 @@ def edit(
 ) -> HttpResponse:
     """Display the schedule form. A valid form is saved only after its next runs have been previewed."""
     form = CronForm(request.POST if request.method == "POST" else None, request=request, schedule=obj)
+    if obj is not None and form.is_stale:
+        return reject_stale(model_admin, request, obj.name)
     runs: Sequence[datetime] | None = None
     if form.is_valid():
         entry, warning = form.entry(), form.get_queue_warning()

@@ -15,6 +15,7 @@ from django.utils.translation import ngettext, pgettext
 from django_belay._api.formatting import format_number
 from django_belay._api.timezones import to_local
 from django_belay.contract.money import to_dollars
+from django_belay.explanation.requests import label_point
 from django_belay.explanation.states import DELAYS, get_display_state, get_label
 from django_belay.explanation.style import Style
 from django_belay.explanation.times import format_relative, is_infinite
@@ -89,13 +90,18 @@ class HtmlStyle(Style):
         return sanitize(text)
 
     def name(self, name: str) -> str:
-        return format_name(name)
+        return format_name(label_point(name))  # Only a command needs the stored name.
 
     def timestamp(self, timestamp: datetime, now: datetime) -> str:
         return format_timestamp(timestamp, now)
 
 
 HTML: Final = HtmlStyle()
+
+
+def get_member_name(job: Any) -> str:
+    """Return a workflow member's name, unless it has none or only the number that a batch gives it."""
+    return str(job.wf_name if job.wf_name and not job.wf_name.isdigit() else job)
 
 
 def state_badge(state: str) -> SafeString:

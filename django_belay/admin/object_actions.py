@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -68,6 +70,31 @@ class ObjectAction:
     perform: Callable[[str, dict[str, Any]], Result]
     form: type[forms.Form] = forms.Form
     redirect_to_list: bool = False
+
+
+class SnapshotForm(forms.Form):
+    """A form that posts a digest of the values that it first showed. Saving it replaces all of them."""
+
+    snapshot = forms.CharField(widget=forms.HiddenInput, required=False)
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        values = json.dumps(self.initial, sort_keys=True, default=str)
+        self.fields["snapshot"].initial = hashlib.sha256(values.encode()).hexdigest()[:16]
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the object has changed since the form was opened."""
+        return self.data.get("snapshot") not in (None, self.fields["snapshot"].initial)
+
+
+def reject_stale(model_admin: ObjectActionAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    text = gettext(
+        "Nothing was saved, because these values were changed after you opened the page. The form now shows the "
+        "current ones. Make your change again."
+    )
+    model_admin.message_user(request, text, messages.ERROR)
+    return HttpResponseRedirect(model_admin.change_url(name))
 
 
 def describe_values(form: forms.Form, before: Mapping[str, Any], after: Mapping[str, Any]) -> str:

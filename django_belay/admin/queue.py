@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -22,17 +23,18 @@ from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
+from django_belay.engine.processes.liveness import get_worker_status
 from django_belay.explanation.times import format_relative
 from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
-from django_belay.problems.metrics import read_queue
+from django_belay.problems.metrics import Worker, read_queue
 from django_belay.problems.obstacles import describe_obstacles
 from django_belay.queries.keys import COUNTS, find_busiest_keys
 from django_belay.queues import QueueInfo
 
 from .base import has_perm
 from .formatting import with_problem
-from .object_actions import ObjectAction, Result, describe_values
+from .object_actions import ObjectAction, Result, SnapshotForm, describe_values, reject_stale
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import jobs_url
@@ -58,7 +60,7 @@ def _integer_field(label: Any, maximum: int, *, minimum: int = 1, **options: Any
     return TypedIntegerField(label=label, required=False, min_value=minimum, max_value=maximum, **options)
 
 
-class QueueForm(forms.Form):
+class QueueForm(SnapshotForm):
     """A form for a queue's runtime options. Blank fields fall back to settings."""
 
     limit_max = _integer_field(
@@ -297,6 +299,8 @@ def edit(
     model_admin: QueueAdmin, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]
 ) -> HttpResponse:
     form = QueueForm(request.POST if request.method == "POST" else None, initial=_to_initial(obj.opts or {}))
+    if form.is_stale:
+        return reject_stale(model_admin, request, obj.name)
     if form.is_valid() and model_admin.apply_change(request, obj.name, partial(_save, obj, form)):
         return HttpResponseRedirect(model_admin.change_url(obj.name))
     available = {
@@ -315,6 +319,7 @@ def edit(
         limits=list(_describe_limits(obj.effective)),
         busiest=_describe_keys(obj) if has_perm(request, "view_job_payload") else None,
         obstacles=_describe_obstacles(request, obj),
+        overrides=_describe_fixed_limits(obj.name),
         problems=obj.problems,
         spelling_warning=get_spelling_warning(obj.name),
         has_elixir_jobs=bool(find_elixir_queues()),
@@ -335,7 +340,26 @@ def _save(info: QueueInfo, form: QueueForm) -> Result:
         "Queue saved. Workers will apply the change within %(count)s seconds.",
         seconds,
     ) % {"count": seconds}
+    is_resized = any(after.get(name) != form.initial.get(name) for name in ("limit_min", "limit_max"))
+    if is_resized and _describe_fixed_limits(info.name):
+        message = gettext(
+            "Queue saved, but the concurrency doesn’t apply to workers that set their own with --queue."
+        )
     return Result(message, lambda: describe_values(form, form.initial, after) or gettext("Limits changed."))
+
+
+def _describe_fixed_limits(name: str) -> list[str]:
+    """Name the workers whose command line sets the queue's concurrency."""
+    nodes, now = defaultdict[int, set[str]](set), conf.clock().now()
+    for node in storage_for_client().storage.list_nodes():
+        worker = Worker(node=node, status=get_worker_status(node, now=now))
+        if worker.status in ("working", "stuck") and name in worker.fixed_limits:
+            nodes[worker.fixed_limits[name]].add(node.node)
+    text = gettext("Workers on %(nodes)s ignore this concurrency, because they were started with %(option)s.")
+    return [
+        sanitize(text % {"nodes": ", ".join(sorted(nodes[limit])), "option": f"--queue {name}={limit}"})
+        for limit in sorted(nodes)
+    ]
 
 
 def _summary(info: QueueInfo) -> dict[str, str]:

@@ -6,7 +6,7 @@ from django.utils.translation import gettext as _
 
 from django_belay._api.privacy import mask_exceptions
 from django_belay.contract.outcome import DIFFERENCE, FALLBACK_STEP, HANDLER_STEP
-from django_belay.problems.code_versions import find_other_version
+from django_belay.problems.code_versions import find_other_path
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up, is_frozen_by_accident
 from django_belay.records import acceptance
@@ -49,9 +49,9 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
             )
             sentences.append(text)
         sentences.append(describe_give_up_on(difference))
-    elif other_id := find_other_version(facts.jobs, job):
+    elif (other := find_other_path(facts.jobs, job)) and other.has_same_input:
         suggestions = [Suggestion("unfreeze", job, condition="Once the code follows both histories")]
-        sentences += [describe_versions(other_id), _("Then unfreeze the job.")]
+        sentences += [describe_versions(other.job_id), _("Then unfreeze the job.")]
     elif is_early_error(difference):
         suggestions = [Suggestion("unfreeze", job, condition="Once you have fixed the cause")]
         sentences.append(_("Fix the cause, and then unfreeze the job."))
@@ -61,6 +61,12 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
             "Roll back or fix the code, and then unfreeze the job. If it still doesn't match, it is frozen again."
         )
         sentences.append(text)
+        if other:
+            text = _(
+                "Job %(id)s has other arguments, and made other calls at this point. If its arguments don’t explain "
+                "that, fix the code with next_call_was(), so that it follows both histories."
+            )
+            sentences.append(text % {"id": other.job_id})
     if acceptance.find_refusal(job) is None:
         sentences.append(_("If the difference is harmless, you can accept this job’s divergence instead."))
     if facts.compensations:

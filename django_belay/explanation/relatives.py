@@ -21,6 +21,7 @@ from .advice import Advice, Suggestion
 from .errors import get_last_error
 from .facts import JobFacts
 from .final_work import describe_repeated
+from .group_skips import find_resuming_risk
 from .recovery import Recovery
 from .style import Style
 from .waits import MAX_LISTED
@@ -61,7 +62,13 @@ def list_fork_warnings(facts: JobFacts, style: Style) -> list[str]:
     """Name the jobs whose work a new fork would repeat, and those that would not see it."""
     job = facts.job
     other = find_successor(facts, style) or _point_to_childs_fork(facts, style) or Advice()
-    warnings = list(other.sentences)
+    warnings, risk = list(other.sentences), find_resuming_risk(facts)
+    if newer_id := risk.job_id if risk and risk.code == "replaced" else facts.successor_id:
+        text = _(
+            "A newer call, job {name}, takes this job’s place. A fork has the older arguments, so it can overwrite or "
+            "repeat that job’s work."
+        )
+        warnings.append(style.format(text, name=style.name(str(newer_id))))
     if job.workflow_id:
         warnings.append(_("The workflow jobs that depend on this job won’t see its fork."))
         if not job.is_finished:

@@ -13,7 +13,7 @@ from django_belay import conf
 from django_belay.contract.encryption import remember_keys
 from django_belay.models import Step
 from django_belay.records.encrypted_data import reveal_step
-from django_belay.records.reserved import ANSWER, FAILED, REQUEST
+from django_belay.records.reserved import ANSWER, AWAIT, FAILED, MESSAGE_SIGNAL, REQUEST, SLEEP, SPAWN
 from django_belay.records.step_history import unwrap
 
 from .values import MAX_INTERNAL_BYTES, decode
@@ -72,6 +72,22 @@ def quote_prompt(prompt: str, limit: int = MAX_PROMPT) -> str:
     """Return the start of a prompt on one line, in quotation marks."""
     line = " ".join(prompt.split())
     return _("“%(prompt)s”") % {"prompt": line if len(line) <= limit else f"{line[: limit - 1]}…"}
+
+
+def label_point(name: str) -> str:
+    """Return a step's name, or the words in which the timeline shows a wait, a sleep or a spawn, in quotation marks."""
+    if name.startswith(AWAIT):
+        signal, _colon, number = name.removeprefix(AWAIT).rpartition(":")
+        text = (
+            _("Wait for a message")
+            if signal == MESSAGE_SIGNAL
+            else _("Wait for signal {name}").format(name=signal)
+        )
+        return quote_prompt(text if number == "1" else f"{text} #{number}")
+    for prefix, text in (SLEEP, _("Sleep {name}")), (SPAWN, _("Spawn {name}")):
+        if name.startswith(prefix):
+            return quote_prompt(text.format(name=name.removeprefix(prefix)))
+    return name
 
 
 def label_step(name: str, prompts: Mapping[str, str]) -> str:

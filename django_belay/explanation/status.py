@@ -84,9 +84,9 @@ class StatusSummary:
                 "Its deadline passed at {when}, but a frozen job is never cancelled automatically. To resume it, "
                 "give it a new deadline or none."
             )
-        elif state in Retry.states:
+        elif state in Retry.states and self._advises_retry():
             text = _("Its deadline passed at {when}. A retry needs a new deadline or none.")
-        elif self.job.cancel_requested:
+        elif state in Retry.states or self.job.cancel_requested:
             text = _("Its deadline passed at {when}.")
         else:
             text = _(
@@ -94,6 +94,10 @@ class StatusSummary:
                 "waited for came in time."
             )
         return self.style.format(text, when=self._when(deadline))
+
+    def _advises_retry(self) -> bool:
+        own = (one.name for one in self.advice.suggestions if one.job is self.job)
+        return any(name.startswith(("retry", "rerun")) for name in own)
 
     def _describe_step(self) -> str:
         """Name the step that is running or that failed, or else the last step that finished."""

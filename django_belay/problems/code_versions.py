@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from django.db.models import Subquery, TextField
+from django.db.models.functions import Cast
+from django.db.models.lookups import Exact
 
 from django_belay.contract.outcome import DIFFERENCE
 from django_belay.models import Step
@@ -15,7 +19,14 @@ MAX_COMPARED: Final = 50
 MAX_RECORDS: Final = 10_000
 
 
-def find_other_version(jobs: Any, frozen: Any) -> int | None:
+class OtherPath(NamedTuple):
+    """A job that made other calls than a frozen one. Unless it has the same input, it may only be on another branch."""
+
+    job_id: int
+    has_same_input: bool
+
+
+def find_other_path(jobs: Any, frozen: Any) -> OtherPath | None:
     """Return an unfinished job whose calls first differ from a frozen job's where the mismatch was found.
 
     The frozen job's difference must name its own call there. After a ``StepMismatch``, it must also name the other
@@ -28,12 +39,20 @@ def find_other_version(jobs: Any, frozen: Any) -> int | None:
         return None
     own_calls = _read_calls(jobs.db, [frozen.pk])[frozen.pk]
     difference, is_step_mismatch = _read_mismatch(frozen)
+    found = []
     for job_id, calls in _read_calls(jobs.db, ids).items():
         pairs = zip(own_calls, calls, strict=False)
         own, other = next(((own, other) for own, other in pairs if own != other), (None, None))
         if own and repr(own) in difference and (repr(other) in difference or not is_step_mismatch):
-            return job_id
-    return None
+            found.append(job_id)
+    if not found:
+        return None
+    text = Cast("input", TextField())
+    own_input = Subquery(jobs.filter(pk=frozen.pk).order_by().values(text=text))
+    twin_id = (
+        jobs.filter(Exact(text, own_input), pk__in=found).order_by("pk").values_list("pk", flat=True).last()
+    )
+    return OtherPath(twin_id or found[0], has_same_input=twin_id is not None)
 
 
 def _read_mismatch(job: Any) -> tuple[str, bool]:

@@ -18,7 +18,7 @@ from django_belay.contract.outcome import ACCIDENT, DIFFERENCE, HANDLER_STEP, MI
 from django_belay.failures import stored_jobs
 from django_belay.models import Step
 from django_belay.problems.base import Link, Problem, format_name
-from django_belay.problems.code_versions import find_other_version
+from django_belay.problems.code_versions import OtherPath, find_other_path
 from django_belay.queries.blocked_jobs import HeldUp, SerialHold, count_held_up
 from django_belay.queries.last_error import LastError
 from django_belay.records.legacy import NEEDS_REVIEW
@@ -27,7 +27,7 @@ from django_belay.records.unfreezing import CHILD_ACCIDENT, is_early_error
 from django_belay.utils.printable import printable
 from django_belay.utils.shell import format_option
 
-#: The most groups to compare with other jobs, which takes up to three queries each.
+#: The most groups to compare with other jobs, which takes up to four queries each.
 MAX_COMPARED_GROUPS: Final = 10
 
 
@@ -50,7 +50,7 @@ class MismatchGroup:
     has_handler_step: bool = False
     last_frozen: datetime | None = None
     #: An unfinished job that has run under another version of the code than theirs.
-    other_version: int | None = None
+    other_path: OtherPath | None = None
 
 
 def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
@@ -74,7 +74,7 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
     held_up = count_held_up(jobs, frozen)
     largest = [row[3] for row in sorted(rows, key=lambda row: -row[2]) if not causes[row[3]].get(ACCIDENT)]
     compared = jobs.filter(pk__in=largest[:MAX_COMPARED_GROUPS]).defer("input", "meta", "result")
-    other_versions = {job.pk: find_other_version(jobs, job) for job in compared}
+    other_paths = {job.pk: find_other_path(jobs, job) for job in compared}
     groups = (
         MismatchGroup(
             kind=kind,
@@ -89,7 +89,7 @@ def find_mismatch_groups(queues: Collection[str]) -> list[MismatchGroup]:
             is_rerun_refused=any(map(causes[job_id].get, (NO_RERUN, NEEDS_REVIEW))),
             has_handler_step=bool(causes[job_id].get(HANDLER_STEP)),
             last_frozen=to_utc(last_frozen),
-            other_version=other_versions.get(job_id),
+            other_path=other_paths.get(job_id),
         )
         for kind, scope, count, job_id, first_queue, last_queue, last_frozen, restored_count in rows
     )
@@ -136,9 +136,9 @@ def describe_group(group: MismatchGroup) -> Problem:
             group.count,
         )
         advice = open_each
-    elif group.other_version:
+    elif group.other_path and group.other_path.has_same_input:
         then = _("Then run: %(command)s") % command
-        advice = f"{describe_versions(group.other_version)} {then}"
+        advice = f"{describe_versions(group.other_path.job_id)} {then}"
     elif is_early_error(group.difference):
         summary = ngettext(
             "%(count)s %(kind)s job is frozen because it raised an error before its recorded calls.",

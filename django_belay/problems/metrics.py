@@ -65,6 +65,11 @@ class Worker:
         return _read_counts(self.stats.get("queues"))
 
     @cached_property
+    def fixed_limits(self) -> Mapping[str, int]:
+        """Those of the ``limits`` that come from its command line, which a queue's runtime options can't change."""
+        return _read_counts(self.stats.get("fixed"))
+
+    @cached_property
     def running(self) -> Mapping[str, int]:
         """The number of slots that each queue occupies."""
         return _read_counts(self.stats.get("running_by_queue"))

@@ -397,3 +397,26 @@ def test_pages_of_one_schedule_do_not_read_the_others(
     for action in ("pause", "resume", "run", "delete"):
         assert admin_client.post(page_url("cron_do", "other", action), {"sure": "1"}).status_code == 302
     assert not schedules.get_many(["other"])
+
+
+@pytest.mark.parametrize("is_previewed", [False, True])
+def test_form_that_was_opened_before_another_change_is_not_saved(
+    admin_client: Client, is_previewed: bool
+) -> None:
+    def read(page: Any) -> dict[str, Any]:
+        return {field.name: field.value() or "" for field in page.context["form"]} | {"priority": "5"}
+
+    url = change_url("digest")
+    save(admin_client, ADD, **ENTRY)
+    stale = read(admin_client.get(url))
+    if is_previewed:
+        preview = admin_client.post(url, stale)
+        stale = read(preview) | {"seen": preview.context["seen"]}
+    save(admin_client, url, **{**ENTRY, "input": '{"order_id": 8}'})
+    assert "Nothing was saved" in page_text(admin_client.post(url, stale, follow=True))
+    assert schedules.get("digest").options["priority"] == 2
+    current = read(admin_client.get(url))
+    schedules.pause("digest")
+    save(admin_client, url, **current)
+    saved = schedules.get("digest")
+    assert (saved.input, saved.options["priority"], saved.paused) == ({"order_id": 8}, 5, True)

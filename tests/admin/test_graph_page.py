@@ -73,10 +73,13 @@ def test_similar_jobs_are_grouped(admin_client: Client) -> None:
     batch = Batch(jobs.summarise, name="nightly")
     batch.add_many(jobs.echo, [{"value": number} for number in range(80)])
     handle = batch.enqueue()
-    run(Failed(error={"error": "boom"}))
-    page = workflow(admin_client, handle.id)
+    failed = run(Failed(error={"error": "boom"}))
+    page, name = workflow(admin_client, handle.id), f"belay_testapp.echo {failed.id}"
+    listed = admin_client.get(reverse("admin:belay_job_changelist"), {"state": "failed"}).content.decode()
+    assert page.count(f">{name}</a>") == 2  # Among the failed jobs, and in the table.
+    assert not re.search(r">0</(a|bdi)>", page + listed)
     assert [re.sub(r"( · \d+ m?s)? \(.*", "", label) for label in boxes(page)] == [
-        "0: failed",
+        f"{name}: failed",
         "belay_testapp.echo: ready · 79 jobs",
         "on_complete: held",
     ]

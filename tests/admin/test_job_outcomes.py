@@ -11,7 +11,9 @@ from django.urls import reverse
 from django_belay import approvals, client, conf, job, step
 from django_belay.contract.outcome import Cancelled, Retried, Succeeded
 from django_belay.exceptions import SignalTimeout
+from django_belay.explanation.requests import label_point
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, simulated_time
 from tests.admin.detail_helpers import read
@@ -116,6 +118,20 @@ def for_a_message(ctx):
     ctx.receive(timeout=60)
 
 
+LABELS = {
+    "$await:paid:1": "“Wait for signal paid”",
+    "$await:order:paid:2": "“Wait for signal order:paid #2”",
+    "$await:$message:1": "“Wait for a message”",
+    "$sleep:nap#2": "“Sleep nap#2”",
+    "$spawn:pages": "“Spawn pages”",
+}
+
+
+def test_every_sort_of_fork_point_has_a_label():
+    assert {point: label_point(point) for point in LABELS} == LABELS
+    assert {name.partition(":")[0] + ":" for name in LABELS} == set(select(Place.STEP, Trait.FORK_POINT))
+
+
 @pytest.mark.parametrize(
     ("function", "point"),
     [
@@ -132,10 +148,12 @@ def test_timeout_leads_to_a_fork_that_waits_again(admin_client, function, point)
     handle = job(kind="outcomes.wait", max_attempts=1)(function).enqueue()
     time_out()
     assert handle.refresh().state == "failed"
-    assert buttons(admin_client, handle.id)[0][0] == f"Fork from {point}"
+    assert buttons(admin_client, handle.id)[0][0] == f"Fork from {LABELS.get(point, point)}"
+    assert "$await" not in read(admin_client, handle.id).partition("All columns")[0]
     if function is plain:
         assert act(admin_client, "fork", ids=[handle.id]).context["form"]["step"].value() == point
     page = act(admin_client, "fork", ids=[handle.id], step=point)
+    assert "$await" not in page_text(page)
     done = act(
         admin_client, "fork", run=signed_state(page), step=point, force=function is with_a_compensation
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from django_belay.admin.queue import QueueForm
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
 from tests.admin.helpers import button_labels, page_text, user_with
+from tests.admin.overview_helpers import send_heartbeat
 from tests.integration.manual_worker import storage
 from tests.project_kind import ADMIN
 
@@ -235,3 +237,37 @@ def test_rate_flags_round_trip(admin_client: Client) -> None:
     page = admin_client.get(PAGE)
     assert [page.context["form"][name].value() for name in flags] == [True, True]
     assert {"Strict rate limit", "Rate limit per key"} < set(page.context["limits"])
+
+
+@pytest.mark.parametrize(
+    "change", [lambda: queues.put("mail", global_limit=3), lambda: queues.delete("mail")]
+)
+def test_form_that_was_opened_before_another_change_is_not_saved(admin_client: Client, change: Any) -> None:
+    queues.put("mail", global_limit=9)
+    stale = get_shown_values(admin_client) | {"limit_max": "7"}
+    change()
+    before = queues.get("mail").opts
+    page = admin_client.post(PAGE, stale, follow=True)
+    assert "Nothing was saved" in page_text(page)
+    assert (queues.get("mail").opts, get_history()) == (before, [])
+    current = get_shown_values(admin_client) | {"limit_max": "7"}
+    queues.pause("mail")  # The form doesn't replace a pause.
+    admin_client.post(PAGE, current)
+    assert queues.get("mail").opts == {**(before or {}), "limit": 7}
+
+
+def test_concurrency_is_not_promised_to_workers_that_set_their_own(admin_client: Client) -> None:
+    def save(**data: str) -> str:
+        return page_text(admin_client.post(PAGE, data, follow=True))
+
+    facts = {"queues": {"mail": 1, "ai": 2}, "fixed": {"mail": 1}}
+    send_heartbeat(
+        incarnation="a:1", node="gone", facts=facts, beat_at=datetime.now(UTC) - timedelta(hours=1)
+    )
+    send_heartbeat(incarnation="b:1", node="other", facts=facts | {"fixed": {"ai": 2}})
+    assert "--queue" not in save(limit_max="5")
+    send_heartbeat(facts=facts)
+    text = save(limit_max="6")
+    assert "Workers on web-1 ignore this concurrency, because they were started with --queue mail=1." in text
+    assert "Workers will apply" not in text
+    assert "Workers will apply" in save(limit_max="6", global_limit="4")

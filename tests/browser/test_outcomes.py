@@ -36,7 +36,7 @@ def test_timed_out_job_hides_its_arguments_and_is_forked_from_its_wait(open_tab)
     page = open_tab().open(path)
     assert "jane@" in page.content()
     assert "4242 4242" not in page.content()
-    page.get_by_role("button", name="Fork from $await:paid:1").click()
+    page.get_by_role("button", name="Fork from “Wait for signal paid”").click()
     assert page.get_by_label("Run again from").input_value() == "$await:paid:1"
     with page.expect_navigation():
         page.locator("input.default").click()

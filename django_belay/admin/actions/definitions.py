@@ -145,7 +145,7 @@ _CANCEL: Final = Action(
     permission=actions.Cancel.permission,
     effects={
         **_effects(actions.Cancel.states, _("Cancelled immediately.")),
-        "running": _("Stops at its next step."),
+        "running": _("Stops at its next step. If it has none, it runs to its end."),
     },
     title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
     success_message=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"),

@@ -32,7 +32,7 @@ from django_belay.explanation.facts import JobFacts, is_over_budget
 from django_belay.explanation.final_work import describe_repeated
 from django_belay.explanation.relatives import list_fork_warnings
 from django_belay.explanation.repeats import list_repeats
-from django_belay.explanation.requests import find_prompts, label_step
+from django_belay.explanation.requests import find_prompts, label_point, label_step
 from django_belay.explanation.suggestions import advise, suggest_limit
 from django_belay.records.compensations import find_undone_step, get_step_name, list_compensations
 from django_belay.records.fork import cut_history, list_points
@@ -52,7 +52,9 @@ def _label_points(
     kept = [0, *accumulate(not is_reserved(step.name) or step.name.startswith(SPAWN) for step in steps)]
     labels = {}
     for name, index in points.items():
-        labels[name] = sanitize(label_step(name, prompts)) or gettext("After the last recorded step")
+        labels[name] = sanitize(label_step(label_point(name), prompts)) or gettext(
+            "After the last recorded step"
+        )
         if count := kept[-1] - kept[index]:
             text = ngettext("%(name)s (repeats %(count)s step)", "%(name)s (repeats %(count)s steps)", count)
             labels[name] = text % {"name": labels[name], "count": format_number(count)}
@@ -171,7 +173,7 @@ class ForkForm(BudgetForm):
                 if start
                 else gettext("The fork repeats this work")
             )
-            self.repeats_heading = text.format(name=sanitize(start or ""))
+            self.repeats_heading = text.format(name=sanitize(label_point(start or "")))
         if final := describe_repeated(self.facts, HTML, point or None, force=force) or sanitize(refusal):
             self.warnings.insert(0, final)
         if not refusal:
@@ -242,7 +244,9 @@ def fork(job_id: int, params: ActionParams) -> None:
 
 def describe_fork(params: ActionParams) -> str:
     if params["step"]:
-        text = gettext("Forked from step %(step)s as job %(created)s.") % params
+        text = gettext("Forked from step %(step)s as job %(created)s.") % (
+            params | {"step": label_point(params["step"])}
+        )
     else:
         text = gettext("Forked as job %(created)s.") % params
     return text + " " + gettext("The fork replaces this job.") if params.get("replace") else text

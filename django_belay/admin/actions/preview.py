@@ -11,7 +11,7 @@ from django.utils.translation import gettext, ngettext, ngettext_lazy
 from django_belay import _actions, conf
 from django_belay._actions import Item
 from django_belay._api.formatting import DisplayCount, format_number
-from django_belay.admin.formatting import HTML
+from django_belay.admin.formatting import HTML, get_member_name
 from django_belay.admin.payload import sanitize
 from django_belay.db import require_owner
 from django_belay.explanation.group_skips import describe_risk
@@ -77,6 +77,7 @@ class Preview:
         self.action, self.run, self.form, self.ids = action, run, form, sorted(ids)
         self.params = {**form.initial, "dependents": "dependents" in form.fields}
         self.warnings: list[str] = []
+        run.required = []
         self._offer_children()
         self.items = self._plan()
         self._renewable = self._offer_deadline(is_partial)
@@ -141,7 +142,9 @@ class Preview:
                 fields.pop("deadline", None)
             return set()
         if not _list_changed(self.items):  # Nothing happens without one, so describe what happens with it.
-            fields["deadline"].required = True
+            if not (is_partial or _list_changed(self._plan(confirm=True))):
+                fields["deadline"].required = True
+                self.run.required.append("deadline")
             self.params["deadline"] = "none"
             self.items = self._plan()
         return set(_list_changed(self._plan(deadline="none", confirm=True)))
@@ -151,11 +154,11 @@ class Preview:
         ids = [item.job_id for item in self.items if item.code == "unconfirmed"]
         confirmed = self._plan(confirm=True) if ids and not is_partial else []
         self._confirmable = set(_list_changed(confirmed))
-        self.run.needs_confirmation = bool(self._confirmable) and not _list_changed(self.items)
         if ids:
             found = find_old_calls(Job.objects.all(), ids, conf.clock().now(), children=True)
             self.warnings.append(describe_old_calls(found, HTML))
-        if self.run.needs_confirmation:
+        if self._confirmable and not _list_changed(self.items):
+            self.run.required.append("confirm")
             self.items = confirmed
         elif not self._confirmable:
             self.form.fields.pop("confirm", None)
@@ -175,9 +178,8 @@ class Preview:
             "Workflow jobs that were cancelled because these jobs did not succeed stay cancelled unless you "
             "retry them too."
         )
-        names = (
-            Job.objects.filter(pk__in=ids[:MAX_LISTED_NAMES]).order_by("pk").values_list("wf_name", flat=True)
-        )
+        members = Job.objects.filter(pk__in=ids[:MAX_LISTED_NAMES]).order_by("pk").only("kind", "wf_name")
+        names = map(get_member_name, members)
         if listed := ", ".join(map(sanitize, dict.fromkeys(names))):
             text += " " + gettext("They include: %(names)s.") % {"names": listed}
             text += " " + _describe_added(len(ids))

@@ -46,7 +46,7 @@ class ActionRun:
         total: The number of jobs to process.
         has_more: Whether ``total`` is only a lower bound.
         accepted: The codes of the risks that the confirmation page showed.
-        needs_confirmation: Whether nothing would change without the checkbox for old unanswered calls.
+        required: The form's optional fields without which the action would change no job.
         params: The cleaned form data, or ``None`` until the action is confirmed.
         created: The ID of the job that the action created.
         cursor: The ID up to which all jobs have been processed.
@@ -71,7 +71,7 @@ class ActionRun:
     total: int = 0
     has_more: bool = False
     accepted: list[str] = field(default_factory=list)
-    needs_confirmation: bool = False
+    required: list[str] = field(default_factory=list)
     params: ActionParams | None = None
     created: int | None = None
     cursor: int = 0

@@ -170,8 +170,8 @@ def _continue_run(model_admin: JobAdmin, request: HttpRequest, action: Action) -
         jobs = scope.to_change(action, jobs) if action.build is None else jobs
     if run.params is None:
         form = action.form(request.POST, request=request, jobs=jobs, is_group=run.is_group)
-        if run.needs_confirmation:
-            form.fields["confirm"].required = True
+        for name in run.required:
+            form.fields[name].required = True
         if not form.is_valid():
             return model_admin.confirm(request, action, run, form)
         run.start(dict(form.cleaned_data))

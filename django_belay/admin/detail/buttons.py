@@ -17,6 +17,7 @@ from django_belay.admin.urls import page_url
 from django_belay.contract.names import is_reserved
 from django_belay.explanation.advice import Advice, Suggestion
 from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.requests import label_point
 from django_belay.explanation.suggestions import has_effect
 
 from .queries import HistoryPage
@@ -80,7 +81,7 @@ class JobButtons:
             case "retry" if suggestion.with_children:
                 return Button(_("Retry with child jobs"), name, job.pk)
             case "fork" if suggestion.point:
-                label = _("Fork from {name}").format(name=sanitize(suggestion.point))
+                label = _("Fork from {name}").format(name=sanitize(label_point(suggestion.point)))
                 return Button(label, name, job.pk, step=quote(suggestion.point))
             case "open_children":
                 return Button(_("Open child jobs"), url=page_url("job_tree", job.pk))

@@ -23,7 +23,7 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import has_perm
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import get_cause
-from django_belay.admin.formatting import HTML, job_badge
+from django_belay.admin.formatting import HTML, get_member_name, job_badge
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, get_arguments, sanitize
 from django_belay.admin.urls import parse_digits
@@ -181,7 +181,7 @@ def _context(request: HttpRequest, job: Any) -> dict[str, Any]:
 
 def _list_dependencies(facts: JobFacts, urls: JobUrls) -> list[str]:
     """Return links to the most urgent of the dependencies that have not succeeded, and the number of the others."""
-    items: list[str] = [urls.job_link(one, one.wf_name or one.kind) for one in facts.pending_dependencies]
+    items: list[str] = [urls.job_link(one, get_member_name(one)) for one in facts.pending_dependencies]
     if more := len(facts.unmet_dependencies) - len(items):
         items.append(_("and %(count)s more") % {"count": format_number(more)})
     return items

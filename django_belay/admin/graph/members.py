@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from django_belay.admin.formatting import get_member_name
 from django_belay.explanation.states import (
     count_states,
     get_display_state,
@@ -77,7 +78,10 @@ def read_workflow(workflow_id: str) -> JobGraph:
     jobs = read_most_urgent(members, COLUMNS, MAX_NODES) if is_truncated else list(in_order)
     # If a name is duplicated, the newest job wins, as it does in settlement.
     key_by_name = {job.wf_name: str(job.pk) for job in jobs if job.wf_name}
-    nodes = [Node(key=str(job.pk), name=job.wf_name or job.kind, jobs=[job]) for job in jobs]
+    nodes = [
+        Node(key=str(job.pk), name=get_member_name(job) if job.wf_name else job.kind, jobs=[job])
+        for job in jobs
+    ]
     edges = []
     missing: dict[str, None] = {}
     for job in jobs:

@@ -15,7 +15,7 @@ from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_number
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.detail.summary import format_state_counts
-from django_belay.admin.formatting import format_cost, job_badge
+from django_belay.admin.formatting import format_cost, get_member_name, job_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.explanation.states import (
@@ -129,7 +129,9 @@ def _rows_by_box(
 
 def _row(job: Job, dependencies: DependencyNames, now: datetime, is_tree: bool) -> dict[str, Any]:
     # A workflow's graph lacks the edges from the members that were not loaded.
-    names = dependencies.get(str(job.pk), []) if is_tree else job.wf_deps
+    names = dependencies.get(str(job.pk), [])
+    if not is_tree and len(names) != len(job.wf_deps):
+        names = job.wf_deps
     return {
         "id": job.pk,
         "job": _job_link(job, is_tree),
@@ -162,7 +164,7 @@ def _workflow_buttons(request: HttpRequest, graph: JobGraph) -> Iterator[dict[st
 
 
 def _job_link(job: Job, is_tree: bool) -> str:
-    name = str(job.pk) if is_tree or not job.wf_name else job.wf_name
+    name = str(job.pk) if is_tree or not job.wf_name else get_member_name(job)
     return link(name, page_url("job_change", job.pk))
 
 

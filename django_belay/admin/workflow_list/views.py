@@ -15,7 +15,7 @@ from django_belay import conf
 from django_belay._api.formatting import DisplayCount
 from django_belay._api.timezones import to_utc
 from django_belay.admin.base import has_perm
-from django_belay.admin.formatting import HTML, state_badge, time_tag
+from django_belay.admin.formatting import HTML, get_member_name, state_badge, time_tag
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, link, page_url
 from django_belay.contract.state import TERMINAL
@@ -107,11 +107,7 @@ def _build_row(workflow: ListedWorkflow, headlines: Mapping[int, Headline], now:
             for state in sorted(counts, key=get_urgency)
         ],
         "awaited": [
-            (link(_get_label(job), page_url("job_change", job.pk)), sentence) for job, sentence in awaited
+            (link(get_member_name(job), page_url("job_change", job.pk)), sentence)
+            for job, sentence in awaited
         ],
     }
-
-
-def _get_label(job: Job) -> str:
-    """Return a member's name, unless it has none or only the number that a batch gives it."""
-    return job.wf_name if job.wf_name and not job.wf_name.isdigit() else str(job)

@@ -63,6 +63,8 @@ class Heartbeats:
         }
         reported = ("running", "running_by_queue", "free", "stuck", "ran", "steps")
         stats |= {key: member.status[key] for key in reported if key in member.status}
+        if fixed := {name: one.limit for name, one in self._services.queues.served.items() if one.is_fixed}:
+            stats["fixed"] = fixed
         if lag := self._sweeper.pruner.growing_lag:
             stats["prune_lag_s"] = int(lag.total_seconds())
         if skew_s := round(self._sweeper.clock_skew_s):

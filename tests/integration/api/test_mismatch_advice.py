@@ -72,6 +72,18 @@ def test_rollback_is_advised_if_the_other_jobs_are_older_or_on_another_branch():
     assert branch.refresh().state == "awaiting"
 
 
+def test_rollback_is_advised_if_the_other_job_may_have_branched_on_an_argument():
+    main = deploy(lambda ctx, is_large: [is_large and check(), do(1), ctx.wait_signal("go")])
+    small, large = main.enqueue(False), main.enqueue(True)
+    drain()
+    deploy(lambda ctx, is_large: [check(), do(1), ctx.wait_signal("go")])
+    problem, page = get_advice(small)
+    for text in problem, page:
+        assert "Roll back or fix the code" in text
+        assert "both versions" not in text
+    assert f"Job {large.id} has other arguments" in page
+
+
 def test_rollback_is_advised_for_other_arguments_which_next_call_was_cannot_tell_apart():
     old, _ = release(lambda ctx: do(1)), release(lambda ctx: do(2))
     assert_advises_rollback(old)

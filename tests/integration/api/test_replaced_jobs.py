@@ -6,6 +6,9 @@ import pytest
 from django.core.management import call_command
 
 from django_belay import Unique, bulk, job
+from django_belay.explanation.facts import JobFacts
+from django_belay.explanation.relatives import list_fork_warnings
+from django_belay.explanation.style import Style
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.records.retry_reasons import SUPERSEDED_REASON
 from django_belay.testing import drain
@@ -71,3 +74,18 @@ def test_the_report_leads_to_the_newer_job(uploads):
     assert f"belay_jobs show {new.id} " in report
     assert "belay_jobs retry" not in report
     assert 'Meta {"plan": "free"} ' in report
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_fork_of_a_replaced_job_names_the_newer_one(is_frozen):
+    old = upload.enqueue(is_slow=True)
+    drain()
+    if is_frozen:  # The newer call then waits for it.
+        old.freeze()
+    new = upload.enqueue(is_slow=False)
+    drain()
+    wait_for_index()
+    for handle in old, new:
+        facts = JobFacts.of_row(handle.refresh().job, with_payloads=True)
+        warnings = " ".join(list_fork_warnings(facts, Style()))
+        assert (f"A newer call, job {new.id}," in warnings) == (handle is old)
