@@ -9,15 +9,15 @@ from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 import orjson
-from django.db.models import F, Q
+from django.db.models import Case, F, Q, When
 
 from django_belay import client, conf
 from django_belay._api import reach
 from django_belay._api.timezones import to_utc
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
-from django_belay.models import CANCELLED_CLEANUP, UNRESOLVED_PARTS, Job, Step
-from django_belay.queries.last_error import ErrorSummary
+from django_belay.models import CANCELLED_CLEANUP, GAVE_UP, UNRESOLVED_PARTS, Job, Step
+from django_belay.queries.last_error import ErrorSummary, LastError
 from django_belay.queries.retrying import current_errors
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import CHILD_FAILURES
@@ -51,7 +51,7 @@ class FailureGroup:
         exception: The exception class, ``"budget_exceeded"`` or ``"lease_expired"``. It is empty for other
             failures, such as ``ctx.fail()``.
         location: The line of project code that raised the exception or called the code that did, if known.
-        failed: The number of failed jobs, or of cleanup jobs that were cancelled.
+        failed: The number of failed jobs, including the cancelled ones that count as failures.
         retrying: The number of jobs that wait for a retry.
         dismissed: How many of the failed jobs are dismissed, if those are included.
         first_seen: When one of these jobs first failed with this exception.
@@ -114,10 +114,11 @@ def group_failures(
         reach.narrow_queryset(stored_jobs())
         .filter(**filters)
         .annotate(summary=ErrorSummary(current_errors()))
+        .annotate(mark=Case(When(state="cancelled", then=LastError("errors", part="dismissed"))))
     )
     # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
-    jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
-    parts = (Q(state="failed"), CANCELLED_CLEANUP) if include_dismissed else UNRESOLVED_PARTS
+    jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary", "mark")
+    parts = (Q(state="failed"), CANCELLED_CLEANUP, GAVE_UP) if include_dismissed else UNRESOLVED_PARTS
     sources = [jobs.filter(part).order_by("-finished_at") for part in parts]
     before = to_utc(before)
     finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=before)
@@ -160,7 +161,7 @@ class _Failure(NamedTuple):
 
 
 def _read_failure(row: tuple[Any, ...], *, by_error: bool) -> _Failure:
-    job_id, kind, state, finished_at, inserted_at, summary = row
+    job_id, kind, state, finished_at, inserted_at, summary, mark = row
     error_type, message, location, at, dismissed, first_type, first_at = orjson.loads(summary)
     exception = error_type or (message if message in ERROR_CODES else "")
     cause = (kind, str(exception), str(location or "")) if by_error else (kind, "", "")
@@ -168,7 +169,8 @@ def _read_failure(row: tuple[Any, ...], *, by_error: bool) -> _Failure:
     last = parse_utc_timestamp(at) or to_utc(finished_at or inserted_at)
     first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
     is_final = state in ("failed", "cancelled")
-    return _Failure(job_id, cause, text.casefold(), is_final, is_final and dismissed is True, first, last)
+    is_dismissed = is_final and (dismissed is True or bool(mark))
+    return _Failure(job_id, cause, text.casefold(), is_final, is_dismissed, first, last)
 
 
 def _build_group(

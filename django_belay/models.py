@@ -39,7 +39,7 @@ from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
 from django_belay.queries.last_error import HadWork, IsCleanup, IsUnresolved, LastError, LastErrorTime
-from django_belay.queries.retrying import MayRetry, is_retrying_step
+from django_belay.queries.retrying import MayRetry, gave_up_condition, is_retrying_step
 from django_belay.records.cleanup import can_dismiss
 from django_belay.records.encrypted_data import reveal_result, reveal_step
 from django_belay.records.step_history import plain_value
@@ -168,12 +168,15 @@ def retrying_condition(now: datetime | None = None) -> models.Q:
 
 #: The condition for cleanup jobs that were cancelled before they had done their work. They count as failures.
 CANCELLED_CLEANUP: Final = models.Q(models.Q(state="cancelled"), IsCleanup("kind"), HadWork("errors"))
+#: The condition for jobs that failed until a deadline cancelled them. They count as failures too.
+GAVE_UP: Final = gave_up_condition()
+UNRESOLVED_GAVE_UP: Final = models.Q(GAVE_UP, IsUnresolved("errors"))
 UNRESOLVED_FAILURE: Final = models.Q(models.Q(state="failed"), IsUnresolved("errors"))
 UNRESOLVED_CLEANUP: Final = models.Q(CANCELLED_CLEANUP, IsUnresolved("errors"))
 #: The condition for failures that are neither dismissed nor expected.
-UNRESOLVED: Final = UNRESOLVED_FAILURE | UNRESOLVED_CLEANUP
+UNRESOLVED: Final = UNRESOLVED_FAILURE | UNRESOLVED_CLEANUP | UNRESOLVED_GAVE_UP
 #: Each of these has its own index, so a query with a limit should read them one by one.
-UNRESOLVED_PARTS: Final = (UNRESOLVED_FAILURE, UNRESOLVED_CLEANUP)
+UNRESOLVED_PARTS: Final = (UNRESOLVED_FAILURE, UNRESOLVED_CLEANUP, UNRESOLVED_GAVE_UP)
 
 
 class JobQuerySet(ReadOnlyQuerySet):
@@ -221,7 +224,10 @@ class JobQuerySet(ReadOnlyQuerySet):
         return self.filter(state="failed")
 
     def unresolved(self) -> JobQuerySet:
-        """Return the failed jobs and cancelled cleanup jobs that are neither dismissed nor expected to fail."""
+        """Return the failures that are neither dismissed nor expected.
+
+        They include cancelled cleanup jobs, and jobs that were retried until their deadline.
+        """
         return self.filter(UNRESOLVED)
 
     def cancelled(self) -> JobQuerySet:
@@ -348,7 +354,7 @@ class Job(ReadOnlyModel):
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether an operator has dismissed the job's failure, or the cancellation of a cleanup job."""
+        """Whether an operator has dismissed the job's failure, or a cancellation that counts as one."""
         return can_dismiss(self) and error_entry.is_dismissed(self.errors)
 
     @property

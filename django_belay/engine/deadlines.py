@@ -23,12 +23,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from django_belay.contract.actions import Cancel
-from django_belay.contract.job import JSON, Job
-from django_belay.contract.names import job_scope, spawn_key_prefix
+from django_belay.contract.error_entry import list_entries
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.names import is_reserved, job_scope, spawn_key_prefix
 from django_belay.contract.outcome import Awaiting
 from django_belay.records.deadlines import DEADLINE, get_deadline, get_deadline_ms
-from django_belay.records.reserved import LAST_RUN, OVERDUE_SCOPE
-from django_belay.records.wait_record import decode_wait_list, encode_wait_list
+from django_belay.records.reserved import FAILED, GAVE_UP_SCOPE, LAST_RUN, OVERDUE_SCOPE, RETRY, SLEEP
+from django_belay.records.wait_record import decode_wait_list, encode_wait_list, parse_utc_timestamp
+from django_belay.storage.base.reads import read_outlines
 
 if TYPE_CHECKING:
     from django_belay.engine.run import Run
@@ -81,6 +83,33 @@ def find_last_runs(storage: Storage, jobs: Sequence[Job]) -> set[int]:
     return in_time | {
         job.id for job, stored in records if "run" in stored and _is_last_run(storage.get_job(job.id), stored)
     }
+
+
+def mark_failing(storage: Storage, jobs: Sequence[Job], now: datetime) -> None:
+    """Mark those of the jobs that a deadline cancels which were being retried, so that they count as failures."""
+    started = {job.id: job for job in jobs if job.started_at}
+    failing = {pk for pk, steps in read_outlines(storage, started) if _was_retrying(started[pk], steps)}
+    if failing:
+        storage.put_marks(GAVE_UP_SCOPE, sorted(failing), now=now)
+    # A job that was retried with a new deadline may still have its earlier mark.
+    if others := [pk for pk, job in started.items() if pk not in failing and list_entries(job.errors)[1:]]:
+        storage.clear_marks(GAVE_UP_SCOPE, others)
+
+
+def _was_retrying(job: Job, steps: Sequence[Step]) -> bool:
+    """Return whether a step has had only failed attempts, or the job has not advanced since its last error."""
+    ended = {step.name.removeprefix(FAILED) for step in steps}
+    if any(
+        one.name.startswith(RETRY) and one.name[len(RETRY) :].rpartition(":")[0] not in ended for one in steps
+    ):
+        return True
+    entries = list_entries(job.errors)[-2 if job.state == "cancelled" else -1 :]
+    error = next((entry for entry in reversed(entries) if "error" in entry), {})
+    failed_at = parse_utc_timestamp(error.get("at"))
+    if failed_at is None or error.get("expected") is True or job.await_name is not None:
+        return False
+    progress = (one.inserted_at for one in steps if one.name.startswith(SLEEP) or not is_reserved(one.name))
+    return not any(at and at > failed_at for at in progress)
 
 
 def _is_last_run(job: Job, stored: dict[str, JSON]) -> bool:

@@ -6,18 +6,24 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from django.db.models import Case, Count, Max, Min, When
+from django.db.models import Case, Count, F, Max, Min, Q, When
 from django.utils.translation import gettext as _
 
 from django_belay._api.timezones import to_utc
 from django_belay.contract.actions import Retry
 from django_belay.failures import stored_jobs
 from django_belay.fields import EARLIEST
-from django_belay.models import UNRESOLVED_CLEANUP, UNRESOLVED_PARTS, recovered_condition, unfrozen_condition
+from django_belay.models import (
+    UNRESOLVED_CLEANUP,
+    UNRESOLVED_GAVE_UP,
+    UNRESOLVED_PARTS,
+    recovered_condition,
+    unfrozen_condition,
+)
 from django_belay.queries.last_error import IsUnresolved
-from django_belay.queries.retrying import MayRetryStep, StepRetry
+from django_belay.queries.retrying import IsMarked, MayRetryStep, StepRetry
 from django_belay.records.cleanup import Cancellation
-from django_belay.records.reserved import CLEANUP
+from django_belay.records.reserved import CLEANUP, OVER_BUDGET_SCOPE
 from django_belay.registry import registry
 
 #: Retries are normal. They are a problem once a job has failed this often, or this many jobs of a kind retry.
@@ -25,6 +31,8 @@ MIN_ATTEMPTS: Final = 3
 MIN_RETRYING: Final = 10
 #: The number of retrying jobs, or of failed cleanup jobs, to read.
 MAX_EXAMINED: Final = 5_000
+#: The number of exceeded budgets that get a problem at a time.
+MAX_LISTED: Final = 10
 
 
 @dataclass(slots=True)
@@ -37,6 +45,7 @@ class FailingKind:
         has_more: Whether only some of the retrying jobs were read.
         owes_work: Whether they include a cleanup job whose job is still failed or cancelled.
         cancelled: How many of the ``failed`` jobs are cleanup jobs that were cancelled instead.
+        gave_up: How many of them were retried until a deadline cancelled them.
     """
 
     kind: str
@@ -48,6 +57,7 @@ class FailingKind:
     owes_work: bool = False
     queues: set[str] = field(default_factory=set)
     cancelled: int = 0
+    gave_up: int = 0
 
     @property
     def keeps_retrying(self) -> bool:
@@ -72,6 +82,13 @@ def _owes_work(kind: str, failed: int) -> bool:
     return failed > MAX_EXAMINED or jobs.filter(pk__in=ids, state__in=Retry.states).exists()
 
 
+def find_exceeded_budgets() -> list[tuple[int, str]]:
+    """Return the IDs and kinds of the newest jobs whose budget has stopped a descendant, but not the job itself."""
+    is_exceeded = Q(spent_usd_micros__gt=F("budget_usd_micros")) | Q(spent_tokens__gt=F("budget_tokens"))
+    jobs = stored_jobs().filter(IsMarked("pk", scope=OVER_BUDGET_SCOPE), is_exceeded)
+    return list(jobs.exclude(state__in=Retry.states).values_list("pk", "kind")[:MAX_LISTED])
+
+
 def find_failing_kinds() -> list[FailingKind]:
     """Return the kinds that need attention, those with the most failures first."""
     jobs = stored_jobs().order_by()
@@ -84,6 +101,7 @@ def find_failing_kinds() -> list[FailingKind]:
             item = kinds.setdefault(kind, FailingKind(kind))
             item.failed += count
             item.cancelled += count if part is UNRESOLVED_CLEANUP else 0
+            item.gave_up += count if part is UNRESOLVED_GAVE_UP else 0
             item.last_failure = max(filter(None, (item.last_failure, to_utc(last))), default=None)
             item.owes_work = _owes_work(kind, item.failed)
             item.queues.update(queues)

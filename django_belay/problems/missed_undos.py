@@ -10,23 +10,14 @@ from typing import Final, NamedTuple
 from django_belay._api.timezones import to_utc
 from django_belay.failures import stored_jobs
 from django_belay.models import Signal
-from django_belay.queries.last_error import ColumnCondition, LastError
+from django_belay.queries.last_error import LastError
+from django_belay.queries.retrying import IsMarked
 from django_belay.records.reports import Report, decode_reports
 from django_belay.records.reserved import MISSED_UNDOS_SCOPE
 
 #: The number of jobs to read, and the number of each kind that get a problem of their own.
 MAX_EXAMINED: Final = 5_000
 MAX_LISTED: Final = 10
-
-
-class HasMissedUndos(ColumnCondition):
-    """Whether a job ID names a signal in a scope. As a filter, it makes a query read only those jobs."""
-
-    postgresql = (
-        "%(expressions)s = ANY(ARRAY(SELECT g.name::bigint FROM belay_signals AS g "
-        "WHERE g.scope = '%(scope)s' AND g.name ~ '^[0-9]{1,18}$'))"
-    )
-    sqlite = "%(expressions)s IN (SELECT CAST(g.name AS integer) FROM belay_signals AS g WHERE g.scope = '%(scope)s')"
 
 
 class MissedUndo(NamedTuple):
@@ -47,7 +38,7 @@ class KindMissedUndos(NamedTuple):
 
 def find_missed_undos() -> list[KindMissedUndos]:
     """Return the missed undos of the jobs that have neither succeeded since nor been dismissed."""
-    jobs = stored_jobs().filter(HasMissedUndos("pk", scope=MISSED_UNDOS_SCOPE)).exclude(state="succeeded")
+    jobs = stored_jobs().filter(IsMarked("pk", scope=MISSED_UNDOS_SCOPE)).exclude(state="succeeded")
     jobs = jobs.alias(dismissed=LastError("errors", part="dismissed")).filter(dismissed="")
     rows = list(jobs.order_by("pk").values_list("kind", "pk", "state", "finished_at")[:MAX_EXAMINED])
     kinds: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)

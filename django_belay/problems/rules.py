@@ -215,10 +215,15 @@ def _overdue_frozen(metrics: Metrics) -> Iterator[Problem]:
 
 def _failing(metrics: Metrics) -> Iterator[Problem]:
     for item in metrics.failing:
-        number = item.failed - item.cancelled
+        number = item.failed - item.cancelled - item.gave_up
         failed = ngettext("%(count)s %(kind)s job failed.", "%(count)s %(kind)s jobs failed.", number)
         cancelled = ngettext(
             "%(count)s %(kind)s job was cancelled.", "%(count)s %(kind)s jobs were cancelled.", item.cancelled
+        )
+        gave_up = ngettext(
+            "%(count)s %(kind)s job failed until its deadline.",
+            "%(count)s %(kind)s jobs failed until their deadlines.",
+            item.gave_up,
         )
         retrying = ngettext(
             "%(count)s %(kind)s job is retrying after errors.",
@@ -231,6 +236,7 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
             for text, count in (
                 (failed, DisplayCount(number)),
                 (cancelled, DisplayCount(item.cancelled)),
+                (gave_up, DisplayCount(item.gave_up)),
                 (retrying, more),
             )
             if count

@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from django.db.models import Case, F, IntegerField, JSONField, Q, When
+from django.db.models.functions import Coalesce
 from django.db.models.lookups import Exact
 
-from django_belay.queries.last_error import ColumnCondition, ColumnFunc, FailureKey
+from django_belay.queries.last_error import ColumnCondition, ColumnFunc, FailureKey, LastError
+from django_belay.records.deadlines import DEADLINE
+from django_belay.records.reserved import GAVE_UP_SCOPE, RETRYING_SCOPE
 
 
 class StepRetry(ColumnFunc):
@@ -28,22 +31,29 @@ class StepRetry(ColumnFunc):
     output_field = IntegerField()
 
 
-class MayRetryStep(ColumnCondition):
-    """Whether a job ID has a ``$retrying`` record. As a filter, it makes a query read only those jobs."""
+class IsMarked(ColumnCondition):
+    """Whether a job ID names a signal in a scope. As a filter, it makes a query read only those jobs."""
 
     # With IN instead of an array, PostgreSQL may scan the jobs.
     postgresql = (
         "%(expressions)s = ANY(ARRAY(SELECT r.name::bigint FROM belay_signals AS r "
-        "WHERE r.scope = '$retrying' AND r.name ~ '^[0-9]{1,18}$' %(others)s))"
+        "WHERE r.scope = '%(scope)s' AND r.name ~ '^[0-9]{1,18}$' %(others)s))"
     )
     sqlite = (
         "%(expressions)s IN (SELECT CAST(r.name AS integer) FROM belay_signals AS r "
-        "WHERE r.scope = '$retrying' %(others)s)"
+        "WHERE r.scope = '%(scope)s' %(others)s)"
     )
     others = ""
 
+    def __init__(self, job_id: str, *, scope: str) -> None:
+        super().__init__(job_id, scope=scope, others=self.others)
+
+
+class MayRetryStep(IsMarked):
+    """Whether a job ID has a ``$retrying`` record."""
+
     def __init__(self, job_id: str) -> None:
-        super().__init__(job_id, others=self.others)
+        super().__init__(job_id, scope=RETRYING_SCOPE)
 
 
 class MayRetry(MayRetryStep):
@@ -69,6 +79,22 @@ class StepErrors(ColumnFunc):
     output_field = JSONField()
 
 
+class _EarlierErrors(ColumnFunc):
+    """A job's ``errors`` without the last entry."""
+
+    postgresql = "(%(expressions)s - -1)"
+    sqlite = "json_remove(%(expressions)s, '$[#-1]')"
+    output_field = JSONField()
+
+
+def gave_up_condition() -> Q:
+    """Return the condition for jobs that were still being retried when a deadline cancelled them."""
+    is_overdue = Exact(LastError("errors", part="reason"), DEADLINE)
+    # CASE keeps the planner from reading the index of all cancelled jobs.
+    is_cancelled = Case(When(Q(is_overdue, state="cancelled"), then=True), default=False)
+    return Q(IsMarked("pk", scope=GAVE_UP_SCOPE), is_cancelled)
+
+
 def is_retrying_step() -> Q:
     """Return the condition that a ready job last parked to retry a step."""
     return Q(state="ready") & Q(Exact(StepRetry("pk", part="job_attempt"), F("attempt")))
@@ -80,8 +106,16 @@ def step_errors(default: Any = None) -> Case:
 
 
 def current_errors() -> Case:
-    """Return the errors of the step that a job waits to retry, or else the job's own."""
-    return step_errors(default=F("errors"))
+    """Return the errors of the step that a job waits to retry, or else the job's own.
+
+    If a deadline has ended the retries, these are the errors before it.
+    """
+    earlier = Coalesce(StepErrors("pk"), _EarlierErrors("errors"))
+    # A cancellation that came during an attempt shares its entry with the error.
+    is_hidden = Q(state="cancelled") & Q(Exact(LastError("errors", part="error"), "")) & gave_up_condition()
+    return step_errors(
+        default=Case(When(is_hidden, then=earlier), default=F("errors"), output_field=JSONField())
+    )
 
 
 def error_condition(exception: str, location: str) -> Q:

@@ -19,7 +19,7 @@ from django_belay.contract.envelope import decode_or_opaque
 from django_belay.contract.error_entry import is_dismissed
 from django_belay.contract.job import JSON, Job, NewJob, Step
 from django_belay.contract.state import is_terminal
-from django_belay.records.deadlines import with_deadline
+from django_belay.records.deadlines import has_missed_deadline, with_deadline
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import CLEANUP, SPAWN
 from django_belay.records.step_history import read_value
@@ -184,7 +184,9 @@ def is_unfinished_cleanup(kind: str, state: str, errors: JSON) -> bool:
 
 def can_dismiss(job: Any) -> bool:
     """Return whether ``Dismiss`` changes a job, which may be a row or a model. ``dismiss_jobs.sql`` repeats this."""
-    return bool(job.state == "failed" or (job.state == "cancelled" and job.kind.startswith(CLEANUP)))
+    if job.state == "cancelled":
+        return bool(job.kind.startswith(CLEANUP) or has_missed_deadline(job.state, job.errors))
+    return bool(job.state == "failed")
 
 
 def build_cleanup_job(job: Job) -> NewJob:

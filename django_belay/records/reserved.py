@@ -230,6 +230,12 @@ RETRYING_SCOPE = _scope("$retrying", "A job that parked to retry a step.", kept=
 IN_TRANSIT = _scope("$in_transit", "A job that may have continued without a signal that was sent to it.")
 INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 OVERDUE_SCOPE = _scope("$overdue", "A job that is being cancelled because its deadline has passed.")
+GAVE_UP_SCOPE = _scope(
+    "$gave_up", "A job that was being retried when a deadline cancelled it.", kept=Lifetime.UNFINISHED
+)
+OVER_BUDGET_SCOPE = _scope(
+    "$over_budget", "A job whose shared budget has stopped a descendant.", kept=Lifetime.UNFINISHED
+)
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
 REPLACED_SCOPE = _scope(
     "$replaced", "A job that a newer call cancelled, until `job_finished` is sent for it."

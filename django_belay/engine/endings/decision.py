@@ -174,7 +174,8 @@ def _classify(error: BaseException, ending: Ending, job: Job, rules: Rules) -> O
         case Fail(reason=reason):
             return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now) | step_field(error))
         case BudgetStop(detail=detail):
-            return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
+            stop = named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail)
+            return Failed(error={**stop, "expected": True} if outcomes.is_expected(error) else stop)
     entry = outcomes.build_error_entry(error, job, now=now)
     if outcomes.is_expected(error):
         entry["expected"] = True

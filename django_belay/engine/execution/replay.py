@@ -426,6 +426,9 @@ class _ReadOnlyStorage:
     def debit_counters(self, _counter: object, **_: object) -> None:
         """Discard the debit, which the original run has already made."""
 
+    def put_marks(self, *_: object, **__: object) -> None:
+        """Discard the report of an exceeded budget, which the original run has already made."""
+
     def clear_signal_in_run(self, *_: object, **__: object) -> None:
         """Keep the wake-up signal of ``wait_children()``. ``ReplaySteps`` stops before any other is cleared."""
 

@@ -21,8 +21,9 @@ from django_belay.engine.telemetry import call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import StorageError
 from django_belay.records.deadlines import get_deadline_ms, has_missed_deadline, is_overdue
 from django_belay.records.reserved import OVERDUE_SCOPE
-from django_belay.storage.base import writes
+from django_belay.storage.base import Controlled, writes
 from django_belay.storage.base.continuations import read_last_links
+from django_belay.storage.base.reads import read_jobs
 
 BATCH: Final = 200
 
@@ -107,20 +108,25 @@ class OverdueScanner:
             for pk, job in ending.items()
             if pk in marked or job.cancel_requested or is_terminal(job.state)
         }
-        cancelled = self._cancel([job.id for job in due.values()], are_leaves) if due else 0
+        results = self._cancel([job.id for job in due.values()], are_leaves) if due else []
         jobs |= read_last_links(self._storage, list(due))
         ended = [pk for pk in ids if pk not in ending or (pk in due and is_terminal(jobs[pk].state))]
         missed = {
             pk: job for pk in ended if (job := jobs.get(pk)) and has_missed_deadline(job.state, job.errors)
         }
         enqueue_for_deadlines(self._services, list(missed.values()))
+        descendants = {result.job_id for result in results}.difference(job.id for job in jobs.values())
+        deadlines.mark_failing(
+            self._storage, [*missed.values(), *read_jobs(self._storage, descendants)], self._now
+        )
         cleared = self._storage.clear_marks(OVERDUE_SCOPE, ended) if ended else []
         for job in filter(None, map(missed.get, cleared)):
             message = "Job %s (%s) was cancelled because its deadline had passed."
             sweeper_log.warning(message, job.id, job.kind, extra=job_log_fields(job))
-        return cancelled + len(cleared)
+        return sum(result.state == "cancelled" for result in results) + len(cleared)
 
-    def _cancel(self, ids: Sequence[int], are_leaves: bool) -> int:
+    def _cancel(self, ids: Sequence[int], are_leaves: bool) -> list[Controlled]:
+        """Cancel the trees of jobs, and return the results of the jobs that this has changed."""
         results = writes.control(
             self._storage, replace(deadlines.CANCEL, tree=not are_leaves), ids, self._now
         )
@@ -129,7 +135,8 @@ class OverdueScanner:
             call_hook(self._services.hooks.thread_ended)  # Close the connections that receivers opened.
         # A leaf may have spawned or continued in the meantime.
         trees = sorted(set(ids).difference(self._storage.find_leaves(ids))) if are_leaves else []
-        return len(cancelled) + sum(self._cancel([pk], are_leaves=False) for pk in trees)
+        results += [result for pk in trees for result in self._cancel([pk], are_leaves=False)]
+        return [result for result in results if result.done]
 
 
 def _is_ending(job: Job, now: datetime) -> bool:

@@ -1,0 +1,99 @@
+"""Work that a deadline or a shared budget stops is reported once."""
+
+import pytest
+
+from django_belay import client, conf, job, step
+from django_belay.failures import group_failures
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job
+from django_belay.problems import find_problems
+from django_belay.testing import drain
+from tests.integration.api import programs
+from tests.integration.api.programs import deploy, do, fail_once
+
+clock = programs.clock
+OPTIONS = {"deadline": "1h", "max_attempts": 99, "backoff": [1000]}
+
+
+def warnings():
+    wait_for_index()
+    return [problem.text for problem in find_problems() if problem.level == "warning"]
+
+
+def miss_deadline(handle):
+    drain(with_scheduled=True)
+    conf.clock().advance(7200)
+    drain()
+    assert handle.refresh().state == "cancelled"
+
+
+@job(kind="lost.deliver", max_attempts=99, backoff=[1000])
+def deliver():
+    raise ConnectionError
+
+
+@step(max_attempts=99, backoff=[1000])
+def call():
+    raise ConnectionError
+
+
+def errs(ctx):
+    raise ConnectionError
+
+
+def errs_in_a_step(ctx):
+    call()
+
+
+def waits_for_an_erring_child(ctx):
+    ctx.call(deliver)
+
+
+def waits(ctx):
+    ctx.wait_signal("go")
+
+
+def errs_once_and_waits(ctx):
+    fail_once()
+    ctx.wait_signal("go")
+
+
+def errs_once_and_sleeps(ctx):
+    fail_once()
+    ctx.sleep("nap", 9000)
+
+
+def retries_a_step_once_and_waits(ctx):
+    do("it", flaky=True)
+    ctx.wait_signal("go")
+
+
+@pytest.mark.parametrize("function", [errs, errs_in_a_step, waits_for_an_erring_child])
+def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(function):
+    miss_deadline(deploy(function, **OPTIONS).enqueue())
+    kind = "lost.deliver" if function is waits_for_an_erring_child else "programs.main"
+    assert warnings() == [f"1 {kind} job failed until its deadline."]
+    [group] = group_failures().groups
+    assert (group.kind, group.exception, group.failed) == (kind, "ConnectionError", 1)
+    assert client.dismiss(Job.objects.unresolved().get().pk)
+    assert warnings() == []
+    assert [one.dismissed for one in group_failures(include_dismissed=True).groups] == [1]
+
+
+@pytest.mark.parametrize(
+    "function", [waits, errs_once_and_waits, errs_once_and_sleeps, retries_a_step_once_and_waits]
+)
+def test_job_that_is_only_late_is_no_problem(function):
+    miss_deadline(deploy(function, **OPTIONS).enqueue())
+    assert warnings() == []
+
+
+def test_retry_ends_the_problem_even_if_the_job_is_late_again():
+    handle = deploy(errs, **OPTIONS).enqueue()
+    miss_deadline(handle)
+    deploy(waits, **OPTIONS)
+    handle.retry(deadline="1h")
+    wait_for_index()
+    assert not Job.objects.unresolved()
+    miss_deadline(handle)
+    assert warnings() == []
