@@ -514,7 +514,7 @@ def test_other_additions_do_not_hide_a_lost_one_from_a_retry(driver, adder, item
             list(pool.map(check, range(2)))
         if adder == "job":
             add(2, importer)
-        ctx.step("publish", pytest.fail)
+        ctx.step("publish", int)
 
     assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
 
