@@ -286,6 +286,7 @@ def unfreeze(
 ) -> Controlled | Deferred[Controlled]:
     """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived.
 
+    If an exception handler's step has stopped the job, this logs a warning, because unchanged code will freeze again.
     See ``retry()`` for ``confirm`` and ``deadline``.
     """
     return control.apply(Unfreeze(confirm=confirm, deadline=to_new_deadline(deadline)), job_id, join=join)

@@ -97,6 +97,8 @@ def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlle
     if refusal := reach.find_refusal(action, write.target):
         raise InvalidInput(f"{refusal}.", path="tree")
     _erase_extension_copies(action, [write.target])
+    if isinstance(action, Unfreeze):
+        _warn_about_handler(write.target)
     result = submit(write, lambda results: follow_up(action, results)[0], join=join)
     # An enqueue that follows in the same transaction must not be a duplicate of this job.
     if isinstance(action, Cancel) and issubclass(type(result), Deferred):  # It may be a lazy object.
@@ -104,6 +106,27 @@ def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlle
             storage_for_client().session.connection, cast(Deferred[Controlled], result), write.target
         )
     return result
+
+
+def _warn_about_handler(job_id: int) -> None:
+    """Warn that unfreezing doesn't help a job that a handler's step has stopped, unless its code has changed."""
+    from django_belay.records import unfreezing  # A project's start doesn't load it.
+
+    client = storage_for_client()
+    with suppress(BelayError):  # Do not wait for the journal to have an owner.
+        job = continuations.get_latest(
+            client.outbox.running_owner if client.outbox else client.storage, job_id
+        )
+        if unfreezing.is_frozen_by_handler(job):
+            logger.warning(
+                "Job %s, or one of its child jobs, called step %r while handling its error. Unless its code has "
+                "changed, it will freeze again. %s instead.",
+                job.id,
+                unfreezing.get_handler_step(job.errors),
+                "To run the failed work again, fork the job"
+                if unfreezing.is_rerun_refused(job.errors)
+                else "If that step undid nothing, retry the job by its ID",
+            )
 
 
 def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:

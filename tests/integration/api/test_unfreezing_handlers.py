@@ -17,7 +17,8 @@ clock, outage = programs.clock, accidents.outage
         (lambda ctx: ctx.call(later, "refund"), "fork the job"),
     ],
 )
-def test_the_command_names_the_way_out(handler, way_out):
+@pytest.mark.parametrize("is_command", [True, False])
+def test_unfreezing_names_the_way_out(handler, way_out, is_command, caplog):
     def shape(ctx):
         try:
             ship()
@@ -27,7 +28,12 @@ def test_the_command_names_the_way_out(handler, way_out):
 
     handle = run(paid(shape))
     assert "freeze again" not in belay_jobs("retry", handle.id, "--dry-run")
-    said = belay_jobs("unfreeze", handle.id)
+    caplog.clear()
+    said = belay_jobs("unfreeze", handle.id) if is_command else handle.unfreeze() and caplog.text
     assert "Unless its code has changed, it will freeze again." in said
     assert way_out in said
     assert handle.refresh().state == "ready"  # Its handler may have been fixed.
+    caplog.clear()
+    assert handle.freeze()
+    assert handle.unfreeze()
+    assert "freeze again" not in caplog.text
