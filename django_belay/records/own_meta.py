@@ -20,6 +20,7 @@ from django_belay.records.reserved import (
     SHARED_KEY,
     SUCCESSION_KEY,
     TAGS_KEY,
+    UNCHECKED_KEY,
     UNDOING_KEY,
 )
 
@@ -32,6 +33,7 @@ _STATE: Final = frozenset(
         SERIAL_TURN_KEY,
         SUCCESSION_KEY,
         TAGS_KEY,
+        UNCHECKED_KEY,
         UNDOING_KEY,
     }
 )

@@ -324,6 +324,12 @@ RETENTION_KEY = _meta("$retention", "The periods of the `retention` option, by s
 SUCCESSION_KEY = _meta(
     "$next", "The unique key that the job waits for, and the jobs that it replaces.", _HIDDEN, _NOT_FORKED
 )
+UNCHECKED_KEY = _meta(
+    "$unchecked",
+    "True if a worker must look for the cleanups of the key's earlier holders.",
+    _HIDDEN,
+    _NOT_FORKED,
+)
 SERIAL_HOLD_KEY = _meta("$serial_hold", "True if an accident freezes the job, to keep its turn.", _HIDDEN)
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 

@@ -23,7 +23,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.contexts.async_context import get_async_context
 from django_belay.engine.contexts.sync_context import JobContext, get_context, get_job_run
 from django_belay.engine.durable import job_call
-from django_belay.engine.durable.children.awaited_undos import wait_for_dependencies
+from django_belay.engine.durable.children.awaited_undos import follows_unchecked, wait_for_predecessors
 from django_belay.engine.durable.children.child_waits import park_again
 from django_belay.engine.durable.children.failed_children import note_unfreeze
 from django_belay.engine.durable.compensations import compensation_job, waiting_forks
@@ -124,7 +124,7 @@ class Runner:
         """Return a run for a claimed job, or an ack if no user code needs to run.
 
         A job of an unknown kind is snoozed. A job with a cancel request, or that expired before its first
-        run, is cancelled. A workflow's member waits for the undos of its dependencies.
+        run, is cancelled. A job waits for the undos of the jobs that it follows.
         """
         definition = self._services.registry.find(job.kind)
         if definition is None:
@@ -150,13 +150,15 @@ class Runner:
             run, definition.options.expires, self._services
         ):
             return self._cancel(run, EXPIRED)
-        if job.wf_ignore and (wait := self._wait_for_undos(job)):
+        if (job.wf_ignore or (job.unique_mode and follows_unchecked(job))) and (
+            wait := self._wait_for_undos(job)
+        ):
             return build_ack(run, wait, self._services)
         return run
 
     def _wait_for_undos(self, job: Job) -> Awaiting | Snoozed | None:
         try:
-            return wait_for_dependencies(self._services, job) if job.wf_deps else None
+            return wait_for_predecessors(self._services, job)
         except StorageError:
             return Snoozed(
                 until=self._services.clock.now() + timedelta(seconds=self._services.options.sweep_interval_s)

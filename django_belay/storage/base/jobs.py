@@ -151,6 +151,10 @@ class JobStorage(Protocol):
         """Return the job that holds this unique key, or the newest if jobs of both unique modes do."""
 
     @read()
+    def list_earlier_holders(self, key: str) -> list[int]:
+        """Return the IDs of the failed and cancelled jobs among the last ones that have started with a unique key."""
+
+    @read()
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
         """Return those of the unique keys and names of serial lines that a job holds, or that are kept for one."""
 

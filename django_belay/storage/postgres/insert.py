@@ -20,6 +20,7 @@ from django_belay.records.debounce import is_next
 from django_belay.records.kept_keys import get_erased_key, get_kept_name
 from django_belay.records.key_conflicts import check_holder
 from django_belay.records.lines import successor_key
+from django_belay.records.reserved import UNCHECKED_KEY
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.lines import LineMixin, list_lines
@@ -217,7 +218,8 @@ def insert_rows(
         if blind and rows and rows[0][0] is None and rows[0][2] is None:  # It has neither an ID nor a holder.
             kept_names = [row["kept_name"] for row in pending.values() if "kept_name" in row]
             erased_keys = [row["erased_key"] for row in pending.values() if "erased_key" in row]
-            rows = blind.insert(partial(_run_insert, run), params, erased_keys, kept_names)
+            unchecked = params | {"rows": json_text(list(map(_mark_unchecked, pending.values())))}
+            rows = blind.insert(partial(_run_insert, run), unchecked, erased_keys, kept_names)
         if not rows:
             raise duplicate_workflow_error(new_workflow) if new_workflow else JobNotFound(parent.job_id)
         new_workflow = None  # A retry would find the members that were just inserted.
@@ -244,6 +246,12 @@ def insert_rows(
         f"{MAX_TRIES} tries (jobs affected: {len(pending)}). If this happens again, "
         "check that the sequence of belay_jobs.id is not behind the table's highest ID."
     )
+
+
+def _mark_unchecked(row: dict[str, Any]) -> dict[str, Any]:
+    """Leave the search for a plain call's earlier holders to the worker that claims it."""
+    is_plain = "next_key" in row and "called_key" not in row
+    return row | {"meta": {**row["meta"], UNCHECKED_KEY: True}} if is_plain else row
 
 
 def _must_succeed(run: Run, job: NewJob, holder_id: int, is_cancelled: bool) -> bool:

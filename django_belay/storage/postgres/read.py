@@ -10,6 +10,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
 from django_belay.records.kept_keys import list_erased_keys
+from django_belay.records.succession import MAX_EARLIER
 from django_belay.records.tags import TAG_SAMPLE
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.pins import PinMixin
@@ -55,6 +56,11 @@ class ReadMixin(PinMixin):
     def find_by_unique_key(self, key: str) -> Job | None:
         rows = self.session.run("find_by_unique_key", {"key": key})
         return Job(*rows[0]) if rows else None
+
+    def list_earlier_holders(self, key: str) -> list[int]:
+        return [
+            row[1] for row in self.session.run("find_earlier_holders", {"keys": [key], "limit": MAX_EARLIER})
+        ]
 
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
         forms = {form: key for key in keys for form in (key, *list_erased_keys(key))}

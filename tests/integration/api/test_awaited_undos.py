@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from django.db import connection, transaction
 
 from django_belay import client, current_context, job, step
 from django_belay.exceptions import JobError
@@ -82,6 +83,15 @@ def start_next_holder(**options):
     return book.using(unique="seat", **options).enqueue("backup")
 
 
+def start_member():
+    book.using(unique="seat").enqueue("expired")
+    drain(limit=1)
+    flow = Workflow()
+    flow.add("second", book.using(unique="seat"), "backup")
+    flow.enqueue()
+    return max(client.list_jobs(kind="undos.book"), key=lambda one: one.id)
+
+
 STARTS = {
     "call": start_parent,
     "spawn": lambda: start_parent(spawns),
@@ -90,6 +100,7 @@ STARTS = {
     "dependent": start_dependent,
     "indirect dependent": lambda: start_dependent("ticket"),
     "unique": start_next_holder,
+    "unique member": start_member,
     "unique and serial": lambda: start_next_holder(serial="seats"),
 }
 
@@ -101,8 +112,20 @@ def test_the_undo_comes_first(name):
     assert (handle.refresh().state, done) == ("succeeded", IN_ORDER)
 
 
+@pytest.mark.postgres
+@pytest.mark.django_db(transaction=True)
+def test_the_undo_comes_before_a_call_from_a_serializable_transaction():
+    book.using(unique="seat").enqueue("expired")
+    drain(limit=1)
+    with transaction.atomic():
+        connection.cursor().execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        handle = book.using(unique="seat").enqueue("backup")
+    drain(with_scheduled=True)
+    assert (handle.refresh().state, done) == ("succeeded", IN_ORDER)
+
+
 @pytest.mark.parametrize("action", ["retry", "dismiss"])
-@pytest.mark.parametrize("name", ["call", "dependent", "unique"])
+@pytest.mark.parametrize("name", ["call", "dependent", "unique", "unique member"])
 def test_failed_cleanup_holds_the_job_and_its_page_says_so(name, action, clock):
     down.add("release")
     handle = STARTS[name]()

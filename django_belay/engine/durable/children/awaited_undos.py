@@ -2,7 +2,7 @@
 
 A parent catches the failure of ``book("4A")`` and books the seat with another card. If it went on at once, the first
 child's undo would release the seat that the second has paid for. The next holder of a unique key waits in the storage
-instead (see ``records.succession``).
+instead (see ``records.succession``), unless it is a workflow's member or was enqueued in a serializable transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from django_belay.engine.durable.children.deadlocks import list_blocked
 from django_belay.engine.durable.compensations.pending_cleanups import list_cleanups
 from django_belay.engine.services import Services
 from django_belay.records.lines import may_have_turn
-from django_belay.records.reserved import STOPPED
+from django_belay.records.reserved import STOPPED, UNCHECKED_KEY
 from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.base.continuations import get_latest
 from django_belay.storage.base.reads import iter_jobs, read_jobs
@@ -34,13 +34,23 @@ def wait_for_children(services: Services, parent: Job, failed_ids: Iterable[int]
     return _find_wait(services, parent, last_links)
 
 
-def wait_for_dependencies(services: Services, member: Job) -> Awaiting | None:
-    """Like ``wait_for_children()``, for a member that runs even if its dependencies have not succeeded."""
-    found = iter_jobs(services.storage, JobFilter(workflow_id=member.workflow_id, states=Retry.states))
-    aborted, followed = {job.wf_name: job for job in found}, [member]
-    for job in followed:  # A dependency may have been cancelled because its own one failed.
-        followed += [aborted.pop(name) for name in job.wf_deps if name in aborted]
-    return _find_wait(services, member, followed[1:])
+def follows_unchecked(job: Job) -> bool:
+    """Return whether a job has taken its unique key without waiting for the cleanups of the key's earlier holders."""
+    is_marked = isinstance(job.meta, dict) and UNCHECKED_KEY in job.meta
+    return job.unique_mode == "incomplete" and (is_marked or job.workflow_id is not None)
+
+
+def wait_for_predecessors(services: Services, job: Job) -> Awaiting | None:
+    """Like ``wait_for_children()``, for those holders, and for the dependencies whose failures a member ignores."""
+    storage, followed = services.storage, [job]
+    if job.wf_ignore and job.wf_deps:
+        found = iter_jobs(storage, JobFilter(workflow_id=job.workflow_id, states=Retry.states))
+        aborted = {member.wf_name: member for member in found}
+        for member in followed:  # A dependency may have been cancelled because its own one failed.
+            followed += [aborted.pop(name) for name in member.wf_deps if name in aborted]
+    if follows_unchecked(job):
+        followed += read_jobs(storage, storage.list_earlier_holders(str(job.unique_key)))
+    return _find_wait(services, job, followed[1:])
 
 
 def _find_wait(services: Services, waiter: Job, jobs: Iterable[Job]) -> Awaiting | None:

@@ -33,6 +33,7 @@ from .kept_keys import find_kept_key
 from .operations import Operations, atomic, locked
 from .retention import find_cleanups
 from .row import Row, row_to_job, unpack
+from .succession import list_earlier
 from .timestamps import ceil_ms, floor_ms, to_datetime
 from .transaction import Transaction
 
@@ -99,6 +100,10 @@ class ReadOperations(Operations):
     def find_by_unique_key(self, txn: Transaction, key: str) -> Job | None:
         job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.find_retained_key(key) or 0)
         return row_to_job(txn.get(job_id)) if job_id else None
+
+    @locked
+    def list_earlier_holders(self, txn: Transaction, key: str) -> list[int]:
+        return [one.id for one in list_earlier(txn, key)]
 
     @locked
     def find_held_keys(self, txn: Transaction, keys: Sequence[str]) -> list[str]:

@@ -83,7 +83,7 @@ def _advance(txn: Transaction, line: str) -> None:
         transitions.write_signal(txn, CALLS_SCOPE, name, job_id)
     held = find_holder(txn, key)
     holder = row_to_job(held) if held else None
-    earlier = _list_earlier(txn, key) if succession.needs_earlier(jobs, holder) else []
+    earlier = list_earlier(txn, key) if succession.needs_earlier(jobs, holder) else []
     winner, ended, outdated_keys = succession.merge(jobs, holder, earlier, now=txn.now)
     for job, changes in ended:
         transitions.change(txn, txn.get(job.id), changes)
@@ -140,7 +140,7 @@ def _can_cancel(row: Row) -> bool:
     return row["state"] not in (*TERMINAL, "paused") and not row["cancel_requested"]
 
 
-def _list_earlier(txn: Transaction, key: str) -> list[Earlier]:
+def list_earlier(txn: Transaction, key: str) -> list[Earlier]:
     """Return the failed and cancelled jobs among the last ones that have started with a key."""
     rows = map(txn.get, txn.indexes.finished.list_former_holders(key))
     started = islice((row for row in rows if row["started_at"] is not None), succession.MAX_EARLIER)
