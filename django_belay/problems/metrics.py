@@ -23,7 +23,7 @@ from django_belay.engine.worker.slots import share_slots
 from django_belay.failures import MAX_RETRYING, count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.backlog import count_leased, find_backlog
-from django_belay.problems.failing import FailingKind, find_failing_kinds
+from django_belay.problems.failing import FailingKind, find_exceeded_budgets, find_failing_kinds
 from django_belay.problems.frozen_jobs import MismatchGroup, find_mismatch_groups
 from django_belay.problems.missed_undos import KindMissedUndos, find_missed_undos
 from django_belay.problems.overdue import OverdueKind, count_overdue, find_overdue_frozen
@@ -148,6 +148,7 @@ class Metrics:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
+        exceeded_budgets: The ID and kind of each job that has not failed, but whose budget has stopped a descendant.
         discarded: The number of failures of each kind that were dismissed because it had too many.
         unread_messages: The messages whose jobs have succeeded without reading them.
         missed_undos: The aborted jobs whose compensations may have missed some work.
@@ -170,6 +171,7 @@ class Metrics:
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
+    exceeded_budgets: Sequence[tuple[int, str]] = ()
     discarded: Sequence[Signal] = ()
     unread_messages: Sequence[UnreadMessages] = ()
     missed_undos: Sequence[KindMissedUndos] = ()
@@ -208,6 +210,7 @@ def read_metrics() -> Metrics:
         overdue_frozen=find_overdue_frozen(storage, now) if any(item.paused for item in counts) else (),
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
+        exceeded_budgets=find_exceeded_budgets(),
         discarded=storage.list_signals(DISCARDED_SCOPE),
         unread_messages=find_unread_messages(storage),
         missed_undos=find_missed_undos(),

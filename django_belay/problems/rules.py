@@ -26,7 +26,7 @@ from django_belay.problems.obstacles import LONG_WAIT, describe_obstacles
 from django_belay.problems.overdue import describe_overdue_frozen
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
-from django_belay.records.reserved import DISCARDED_SCOPE, INBOX_SCOPE, MISSED_UNDOS_SCOPE
+from django_belay.records.reserved import DISCARDED_SCOPE, INBOX_SCOPE, MISSED_UNDOS_SCOPE, OVER_BUDGET_SCOPE
 from django_belay.records.retention import MAX_PROBLEMS
 from django_belay.schedules import Schedule
 from django_belay.utils.printable import printable
@@ -63,6 +63,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _mismatched,
         _overdue_frozen,
         _failing,
+        _exceeded_budgets,
         _discarded,
         _diverged,
         _missed_undos,
@@ -248,6 +249,18 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         queue = min(item.queues) if len(item.queues) == 1 else None
         key = f"failing:{item.kind}"
         yield Problem(key, "warning", message, (link,), queue, last_failure, last_incident=item.last_failure)
+
+
+def _exceeded_budgets(metrics: Metrics) -> Iterator[Problem]:
+    for job_id, kind in metrics.exceeded_budgets:
+        text = _(
+            "Job %(id)s (%(kind)s) has exceeded its budget, which stopped its descendants. Retry it with a higher "
+            "budget. To end this warning instead, run: %(command)s"
+        )
+        command = f"belay_signal clear '{OVER_BUDGET_SCOPE}' {job_id}"
+        message = text % {"id": job_id, "kind": _name(kind), "command": command}
+        link = Link(_("View job"), "job_change", (str(job_id),))
+        yield Problem(f"budget:{job_id}", "warning", message, (link,))
 
 
 def _discarded(metrics: Metrics) -> Iterator[Problem]:

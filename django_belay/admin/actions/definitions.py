@@ -20,7 +20,7 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract import actions
 from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State
 from django_belay.exceptions import Conflict, JobNotFound
-from django_belay.models import CANCELLED_CLEANUP, retrying_condition
+from django_belay.models import CANCELLED_CLEANUP, GAVE_UP, retrying_condition
 from django_belay.storage.base import Controlled
 
 from . import divergences, fork, repair, replay
@@ -240,7 +240,7 @@ _ALL: Final = (
         label=MENU["dismiss"],
         permission=actions.Dismiss.permission,
         effects=_effects(actions.Retry.states, _("Is no longer reported. It can still be retried.")),
-        conditions={"cancelled": lambda: CANCELLED_CLEANUP},
+        conditions={"cancelled": lambda: CANCELLED_CLEANUP | GAVE_UP},
         title=ngettext_lazy("Dismiss %(count)s job", "Dismiss %(count)s jobs", "count"),
         success_message=ngettext_lazy(
             "%(count)s job was dismissed.", "%(count)s jobs were dismissed.", "count"

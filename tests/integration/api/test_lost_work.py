@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_belay import client, conf, job, step
+from django_belay import Budget, Cost, client, conf, job, step
 from django_belay.failures import group_failures
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -97,3 +97,52 @@ def test_retry_ends_the_problem_even_if_the_job_is_late_again():
     assert not Job.objects.unresolved()
     miss_deadline(handle)
     assert warnings() == []
+
+
+@step(cost=Cost(usd=1))
+def read():
+    pass
+
+
+@job(kind="lost.source")
+def source():
+    read()
+
+
+def test_exceeded_budget_is_the_failure_of_its_own_job():
+    def research(ctx):
+        ctx.map_children("sources", source, [{}] * 6, return_exceptions=True)
+
+    handle = deploy(research, budget=Budget(usd=2)).enqueue()
+    drain()
+    assert warnings() == ["1 programs.main job failed."]
+    handle.retry(budget=Budget(usd=6))
+    drain()
+    assert (warnings(), Job.objects.succeeded().count()) == ([], 7)
+
+
+@pytest.mark.parametrize("remedy", ["retry", "clear"])
+def test_exceeded_budget_of_a_job_that_has_succeeded_is_one_problem(remedy):
+    def research(ctx):
+        for number in range(6):
+            ctx.spawn(f"source-{number}", source)
+
+    handle = deploy(research, budget=Budget(usd=2)).enqueue()
+    drain()
+    [text] = warnings()
+    assert text.startswith(f"Job {handle.id} (programs.main) has exceeded its budget")
+    assert text.endswith(f"belay_signal clear '$over_budget' {handle.id}")
+    if remedy == "retry":
+        handle.retry(budget=Budget(usd=6))
+    else:
+        client.clear_signal("$over_budget", str(handle.id))
+    assert warnings() == []
+
+
+def test_budget_of_a_child_is_its_own_failure():
+    def research(ctx):
+        ctx.spawn("source", source.using(budget=Budget(usd="0.5")))
+
+    deploy(research, budget=Budget(usd=2)).enqueue()
+    drain()
+    assert warnings() == ["1 lost.source job failed."]

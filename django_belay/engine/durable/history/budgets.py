@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from django_belay.contract.job import RunStatus
 from django_belay.contract.money import Cost, format_amount, to_dollars
 from django_belay.engine.caller.step_definition import CostOption
+from django_belay.engine.endings.outcomes import set_expected
 from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop
+from django_belay.records.reserved import OVER_BUDGET_SCOPE
 from django_belay.records.shared_budget import get_ancestors, is_undoing
 from django_belay.storage.base.continuations import resolve_ids
 
@@ -19,6 +21,7 @@ class Budgets:
     """The budgets that include a run's job.
 
     An exceeded budget stops ordinary work at any durable call. It stops a cleanup only before a step that has a cost.
+    An ancestor's budget is reported once, for the ancestor, so the failure of each descendant counts as expected.
 
     Attributes:
         ancestors: The IDs of the jobs that share theirs.
@@ -41,9 +44,15 @@ class Budgets:
         if not (self.ancestors or status.over_budget):
             self._excess = None
             return
-        self._excess = _describe_spend(status) if status.over_budget else self._find_shared_excess()
+        shared_by, self._excess = (
+            (None, _describe_spend(status)) if status.over_budget else self._find_shared()
+        )
         if self._excess and not (is_cancelled or is_undoing(self._run.job)):
             self._stop = BudgetStop(self._excess)
+            if shared_by is not None:
+                storage, now = self._services.storage, self._services.clock.now()
+                self._retry(lambda: storage.put_marks(OVER_BUDGET_SCOPE, [shared_by], now=now))
+                set_expected(self._stop, True)
             raise self._stop
 
     def check_cost(self, cost: CostOption) -> None:
@@ -52,16 +61,15 @@ class Budgets:
             self._stop = BudgetStop(self._excess)
             raise self._stop
 
-    def _find_shared_excess(self) -> str | None:
-        statuses = retry_during_outage(
-            self._run, self._read_shared, timeout_s=self._services.options.ack_retry_s
-        )
-        exceeded = (
-            f"job {pk} and its descendants {_describe_spend(one)}"
-            for pk, one in statuses.items()
-            if one.over_budget
-        )
-        return next(exceeded, None)
+    def _retry[T](self, operation: Callable[[], T]) -> T:
+        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
+
+    def _find_shared(self) -> tuple[int | None, str | None]:
+        """Return the ID of the first ancestor whose budget is exceeded, and a description of its spending."""
+        for pk, status in self._retry(self._read_shared).items():
+            if status.over_budget:
+                return pk, f"job {pk} and its descendants {_describe_spend(status)}"
+        return None, None
 
     def _read_shared(self) -> Mapping[int, RunStatus]:
         """Return the status of each ancestor's last link, which has what is left of its budget."""
