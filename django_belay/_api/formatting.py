@@ -11,6 +11,8 @@ from django.utils import formats
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_belay.contract.money import to_dollars
+
 _UNITS: Final = (
     # Translators: Abbreviation of "days".
     (86_400, gettext_lazy("%(count)s d")),
@@ -48,6 +50,16 @@ def format_number(value: float | Decimal, *, places: int = 0) -> str:
     if not isinstance(value, int):
         value = round(Decimal(value), places)  # number_format() truncates instead of rounding.
     return formats.number_format(value, places, force_grouping=True)
+
+
+def format_dollars(micros: int) -> str:
+    """Format micro-dollars as dollars with two decimal places, or up to six for amounts below one cent."""
+    amount = to_dollars(micros)
+    if not micros or abs(micros) >= 10_000:
+        text = format_number(amount, places=2 if micros else 0)
+    else:
+        text = format_number(amount, places=6).rstrip("0")
+    return _("$%(amount)s") % {"amount": text}
 
 
 def format_duration(duration: timedelta | None) -> str:

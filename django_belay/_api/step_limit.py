@@ -8,6 +8,7 @@ from typing import Any
 
 from django_belay._api.caps import KEY_TYPES, format_key
 from django_belay._api.rate_options import get_step_quotas, select_arguments
+from django_belay._compat.sensitive_variables import is_marked
 from django_belay.contract.money import Cost
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.limits.units import Demand
@@ -15,6 +16,7 @@ from django_belay.engine.services import Services
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.quotas import LimitKey
 from django_belay.records.step_limits import StepLimit
+from django_belay.utils.masking import MASK, is_secret_name
 
 
 def get_demand(step: StepDefinition, services: Services, arguments: Mapping[str, Any]) -> Demand:
@@ -23,8 +25,15 @@ def get_demand(step: StepDefinition, services: Services, arguments: Mapping[str,
     for name, quotas in entries.items():
         schema = services.hooks.get_schema() if quotas[0].is_cap else None
         key = LimitKey(name, value, schema or "") if quotas[0].per_key else LimitKey(name)
-        keys[StepLimit.from_rates(name, quotas, key.key_hash)] = key
+        # Only the usage of a cap needs the key itself. Otherwise it is stored just to be shown.
+        is_hidden = quotas[0].per_key and not quotas[0].is_cap and _is_secret(step)
+        keys[StepLimit.from_rates(name, quotas, key.key_hash)] = LimitKey(name, MASK) if is_hidden else key
     return Demand(keys, partial(_get_estimate, step, arguments))
+
+
+def _is_secret(step: StepDefinition) -> bool:
+    key = step.rate_key
+    return isinstance(key, str) and (is_secret_name(key) or is_marked(step.function, key))
 
 
 def _get_key(step: StepDefinition, arguments: Mapping[str, Any]) -> str:

@@ -19,12 +19,11 @@ from django.utils.translation import get_language, gettext_lazy
 from django.utils.translation import gettext as _
 
 from django_belay import conf
-from django_belay._api.formatting import format_number, format_seconds
+from django_belay._api.formatting import format_dollars, format_number, format_seconds
 from django_belay.engine.metrics.histogram import RUN_TIME, WAIT_TIME
 from django_belay.exceptions import SchemaError, StorageError
 from django_belay.queries.history import Counts, add_up, read_series, read_slots
 
-from .formatting import format_dollars
 from .payload import sanitize
 from .urls import link, page_url
 

@@ -12,9 +12,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
 
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import format_dollars, format_number
 from django_belay._api.timezones import to_local
-from django_belay.contract.money import to_dollars
 from django_belay.explanation.requests import label_point
 from django_belay.explanation.states import DELAYS, get_display_state, get_label
 from django_belay.explanation.style import Style
@@ -23,16 +22,6 @@ from django_belay.models import JobState
 from django_belay.schedules import Schedule
 
 from .payload import format_name, sanitize
-
-
-def format_dollars(micros: int) -> str:
-    """Format micro-dollars as dollars with two decimal places, or up to six for amounts below one cent."""
-    amount = to_dollars(micros)
-    if not micros or abs(micros) >= 10_000:
-        text = format_number(amount, places=2 if micros else 0)
-    else:
-        text = format_number(amount, places=6).rstrip("0")
-    return _("$%(amount)s") % {"amount": text}
 
 
 def format_cost(micros: int | None) -> str:

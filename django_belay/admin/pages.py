@@ -26,7 +26,7 @@ from .actions.runs import ActionRun
 from .changelist import views as changelist
 from .detail import views as detail
 from .graph import views as graph
-from .overview import step_rates
+from .overview import caps, step_rates
 from .overview import views as overview
 from .workflow_list import views as workflow_list
 
@@ -37,6 +37,7 @@ __all__ = [
     "Schedule",
     "actions",
     "approvals",
+    "caps",
     "changelist",
     "charts",
     "cron",

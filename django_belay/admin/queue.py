@@ -29,6 +29,7 @@ from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.problems.metrics import Worker, read_queue
 from django_belay.problems.obstacles import describe_obstacles
+from django_belay.problems.step_rates import read_usage
 from django_belay.queries.keys import COUNTS, find_busiest_keys
 from django_belay.queues import QueueInfo
 
@@ -374,7 +375,7 @@ def _summary(info: QueueInfo) -> dict[str, str]:
 
 def _describe_obstacles(request: HttpRequest, info: QueueInfo) -> str:
     now, with_keys = conf.clock().now(), has_perm(request, "view_job_payload")
-    return describe_obstacles(read_queue(info, now), now, with_keys=with_keys)
+    return describe_obstacles(read_queue(info, now), now, rates=read_usage(now), with_keys=with_keys)
 
 
 def _describe_keys(info: QueueInfo) -> dict[str, Any] | None:

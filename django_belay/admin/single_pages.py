@@ -26,6 +26,11 @@ class OverviewAdmin(PageAdmin, ObjectActionAdmin):
             path("", view, name="belay_overview"),
             path("", view, name="belay_overview_changelist"),  # The admin index links to this name.
             path("part/", self.admin_site.admin_view(self.fragment_view), name="belay_overview_part"),
+            path(
+                "<path:object_id>/usage/",
+                self.admin_site.admin_view(self.cap_view),
+                name="belay_overview_cap",
+            ),
             self.get_action_url(),
         ]
 
@@ -42,6 +47,10 @@ class OverviewAdmin(PageAdmin, ObjectActionAdmin):
     @method_decorator(transaction.non_atomic_requests)
     def fragment_view(self, request: HttpRequest) -> HttpResponse:
         return pages.overview.fragment_view(self, request)
+
+    @method_decorator(transaction.non_atomic_requests)
+    def cap_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
+        return pages.caps.page_view(self, request, object_id)
 
 
 class FailureAdmin(PageAdmin):

@@ -30,7 +30,7 @@ from django_belay.db import storage_for_client, without_waiting_for_owner
 from django_belay.engine.processes.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.problems.metrics import QueueMetrics, Worker, count_free_slots, read_queues
-from django_belay.problems.step_rates import RateUsage, read_usage
+from django_belay.problems.step_rates import RateUsage, read_usage, to_units
 from django_belay.storage.base import QueueStats
 
 #: The values of the ``state`` label, which are attributes of ``QueueStats``.
@@ -191,11 +191,20 @@ def _rate_metrics(rates: Iterable[RateUsage], now: datetime) -> Iterator[Metric]
     pause = GaugeMetricFamily(
         "belay_rate_pause_seconds", "Time until the last pause of a step's rate limit ends.", labels=("rate",)
     )
+    labels = ("rate", "unit", "period")
+    used = GaugeMetricFamily(
+        "belay_rate_used", "Units of a quota that are in use, by its busiest key.", labels=labels
+    )
+    allowed = GaugeMetricFamily("belay_rate_allowed", "Units that a quota allows that key.", labels=labels)
     for usage in rates:
+        for quota, units in usage.used.items():
+            names = (usage.name, quota.unit, str(quota.period_s or quota.resets))
+            used.add_metric(names, float(to_units(quota, units)))
+            allowed.add_metric(names, float(to_units(quota, usage.get_allowed(quota))))
         pause.add_metric((usage.name,), ((usage.paused_until or now) - now).total_seconds())
         waiting.add_metric((usage.name,), usage.waiting)
         backlog.add_metric((usage.name,), usage.backlog.total_seconds())
-    yield from (waiting, backlog, pause)
+    yield from (waiting, backlog, pause, used, allowed)
 
 
 def _get_counter(stats: Mapping[str, Any], name: str) -> float:

@@ -8,7 +8,7 @@ from django_belay import conf, queues
 from django_belay._api.timezones import to_utc
 from django_belay.exceptions import BelayError
 from django_belay.problems.metrics import read_queue
-from django_belay.problems.obstacles import describe_obstacles
+from django_belay.problems.obstacles import describe_obstacles, describe_step_limit
 
 from .facts import JobFacts
 from .style import Style
@@ -27,7 +27,11 @@ def describe_obstacle(facts: JobFacts, style: Style) -> str:
         if facts.is_unknown_kind:
             return style.format(_("No running worker of queue {queue} knows this kind of job."), queue=name)
         if not is_due:
-            return ""
+            is_parked = job.display_state == "scheduled" and facts.delay.rate
+            text = describe_step_limit(job.pk, now, with_keys=facts.with_payloads) if is_parked else ""
+            return text and style.format(
+                "{text} {advice}", text=text, advice=_("Another worker would not help.")
+            )
         queue = read_queue(info, conf.clock().now(), job_id=job.pk)
         is_unserved = queue.slots is None and queue.backlog.count  # The job's first sentence says so.
         if not is_unserved and (text := describe_obstacles(queue, now, with_keys=facts.with_payloads)):

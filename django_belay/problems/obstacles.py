@@ -5,31 +5,96 @@ The problems, the overview, ``belay_stats`` and the pages of queues and jobs all
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from datetime import datetime, timedelta
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay._api.formatting import format_number
+from django_belay import conf
+from django_belay._api.formatting import format_duration, format_number
+from django_belay._api.privacy import has_sensitive_argument
+from django_belay.contract.envelope import decode_or_opaque
+from django_belay.db import storage_for_client
 from django_belay.failures import stored_jobs
+from django_belay.models import Step
 from django_belay.problems.base import format_name
 from django_belay.problems.metrics import QueueMetrics
-from django_belay.queries.keys import mask_key
+from django_belay.problems.step_rates import RateUsage, describe_quota
+from django_belay.queries.keys import format_key, mask_key
+from django_belay.records.quotas import Quota
+from django_belay.records.reserved import CLEANUP, THROTTLED
+from django_belay.records.slices import from_ms
+from django_belay.records.step_limits import StepLimit
 from django_belay.storage.base.backlog import Held
 
 #: A due job that has waited this long is a problem. So is a pause of a step's rate limit with this long to go.
 LONG_WAIT: Final = timedelta(minutes=5)
 
 
-def describe_obstacles(queue: QueueMetrics, now: datetime, *, with_keys: bool = False) -> str:
+def describe_obstacles(
+    queue: QueueMetrics, now: datetime, *, rates: Sequence[RateUsage] = (), with_keys: bool = False
+) -> str:
     """Return the sentences about a queue's due jobs, or an empty string if nothing holds them back.
 
     Args:
-        with_keys: Whether to name a partition key, which is part of the jobs' payloads.
+        rates: The limits of steps whose parked jobs to describe too.
+        with_keys: Whether to name a key, which is part of the jobs' payloads.
     """
-    return " ".join(_list_sentences(queue, now, with_keys)) if queue.stats.ready else ""
+    due, parked = list(_list_sentences(queue, now, with_keys)) if queue.stats.ready else [], []
+    for usage in rates:
+        if keys := usage.list_parked(queue.name):
+            count = sum(one.jobs for one in keys)
+            text = ngettext(
+                "%(count)s job waits for rate limit %(name)s.",
+                "%(count)s jobs wait for rate limit %(name)s.",
+                count,
+            )
+            if cause := describe_step_limit(keys[0].first_id, now, keys=len(keys), with_keys=with_keys):
+                parked += [text % {"count": format_number(count), "name": format_name(usage.name)}, cause]
+    return " ".join(parked + due if due or not parked else [*parked, _("Another worker would not help.")])
+
+
+def describe_step_limit(job_id: int, now: datetime, *, keys: int = 1, with_keys: bool) -> str:
+    """Return the pause or quota that a parked job's call would find now, or an empty string if it has room.
+
+    Args:
+        keys: The number of keys that wait for the limit, including that of the job.
+    """
+    records = Step.objects.using(stored_jobs().db).filter(job_id=job_id, name__startswith=THROTTLED)
+    value, kind = records.order_by("-seq").values_list("value", "job__kind").first() or (None, "")
+    wait, rates = decode_or_opaque(value), conf.get().rates
+    if not isinstance(wait, dict) or wait.get("rate") not in rates or "booking" not in wait:
+        return ""
+    name, key_hash = wait["rate"], wait["booking"].rpartition(":")[2]
+    limit = StepLimit.from_rates(name, rates[name], key_hash)
+    state = storage_for_client().storage.read_step_limit(limit, now=now)
+    # The estimate is not recorded, but the quota that had no room for it is.
+    refused = (one for one in limit.windows if one.signature == wait.get("quota") and state.get_used(one))
+    quota = state.find_blocking(limit) or next((one for one in refused if one.unit == "tokens"), None)
+    values = {"keys": ""}
+    if limit.is_per_key:
+        is_secret = has_sensitive_argument(kind.removeprefix(CLEANUP))
+        key = format_key(wait["key"], is_secret) if with_keys and "key" in wait else None
+        values["keys"] = " " + _("for %(keys)s") % {"keys": describe_keys(keys, key)}
+    if state.paused_until:
+        text = _("RetryAfter has paused it%(keys)s for another %(duration)s.")
+        return text % {**values, "duration": format_duration(from_ms(state.paused_until) - now)}
+    if quota is None:
+        return ""
+    if quota.is_cap and state.spent >= state.get_allowed(quota):
+        return describe_spent_cap(quota, state.get_allowed(quota), now, **values)
+    return _("The quota of %(quota)s is in use%(keys)s.") % {
+        **values,
+        "quota": describe_quota(quota, state.get_allowed(quota)),
+    }
+
+
+def describe_spent_cap(cap: Quota, allowed: int, now: datetime, keys: str = "") -> str:
+    text = _("The cap of %(quota)s is spent%(keys)s, until %(at)s UTC unless it is raised.")
+    at = f"{cap.get_period_end(now).astimezone(UTC):%Y-%m-%d %H:%M}"
+    return text % {"quota": describe_quota(cap, allowed), "keys": keys, "at": at}
 
 
 def _list_sentences(queue: QueueMetrics, now: datetime, with_keys: bool) -> Iterator[str]:

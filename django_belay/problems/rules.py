@@ -22,7 +22,7 @@ from django_belay.problems.base import format_name as _name
 from django_belay.problems.failing import describe_owed_work
 from django_belay.problems.frozen_jobs import describe_group
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
-from django_belay.problems.obstacles import LONG_WAIT, describe_obstacles
+from django_belay.problems.obstacles import LONG_WAIT, describe_obstacles, describe_spent_cap
 from django_belay.problems.overdue import describe_overdue_frozen
 from django_belay.problems.snapshots import describe_release, describe_snapshot
 from django_belay.records.reports import Report
@@ -72,6 +72,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         _queues,
         _rate_backlogs,
         _rate_pauses,
+        _spent_caps,
         _schedules,
         _storage,
     )
@@ -453,7 +454,7 @@ def _queue_link(queue: QueueMetrics) -> Link:
 
 def _rate_backlogs(metrics: Metrics) -> Iterator[Problem]:
     for usage in metrics.step_rates:
-        period = timedelta(seconds=min((rate.period_s for rate in usage.used), default=0))
+        period = timedelta(seconds=min((rate.period_s for rate in usage.used if rate.period_s), default=0))
         if usage.backlog >= LONG_BACKLOG and usage.backlog > period:
             text = _("Rate limit %(name)s has a backlog of %(duration)s (waiting jobs: %(count)s).")
             values = {"duration": format_duration(usage.backlog), "count": format_number(usage.waiting)}
@@ -483,6 +484,18 @@ def _rate_pauses(metrics: Metrics) -> Iterator[Problem]:
                 "command": f"belay_rate lift {format_argument(usage.name)}",
             }
             yield Problem(f"rate-paused:{usage.name}", "warning", message)
+
+
+def _spent_caps(metrics: Metrics) -> Iterator[Problem]:
+    """Report the caps without keys. It is normal for a key to reach its own."""
+    for usage in metrics.step_rates:
+        for cap, used in usage.used.items():
+            allowed = usage.get_allowed(cap)
+            if cap.is_cap and not cap.per_key and used >= allowed and usage.name in conf.get().rates:
+                text = _("Rate limit %(name)s has reached its cap.") % {"name": _name(usage.name)}
+                message = f"{text} {describe_spent_cap(cap, allowed, metrics.now)}"
+                link = Link(_("View usage"), "overview_cap", (usage.name,))
+                yield Problem(f"cap:{usage.name}", "warning", message, (link,))
 
 
 def _schedules(metrics: Metrics) -> Iterator[Problem]:

@@ -2,24 +2,47 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any
+from decimal import Decimal
+from typing import Any, NamedTuple
 
-from django.db.models import BigIntegerField, Count, Exists, Func, Max, OuterRef, QuerySet, Sum
+from django.db.models import BigIntegerField, Count, Exists, Func, Max, Min, OuterRef, QuerySet, Sum
 from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Substr
+from django.utils.translation import gettext as _
 
 from django_belay import conf
+from django_belay._api.formatting import format_dollars, format_number
+from django_belay.contract.money import to_dollars
+from django_belay.db import storage_for_client
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
 from django_belay.problems import legacy
 from django_belay.records.quotas import Quota
 from django_belay.records.reserved import LINE_SCOPE
-from django_belay.records.slices import from_ms, to_ms
-from django_belay.records.step_limits import StepLimit, get_first_ticket_key
-from django_belay.records.step_lines import KEY_END, SINCE_END, get_key_prefix, get_scope
+from django_belay.records.slices import from_ms, hash_key, to_ms
+from django_belay.records.step_limits import Refusal, StepLimit, get_first_ticket_key
+from django_belay.records.step_lines import (
+    KEY_END,
+    QUEUE_END,
+    SINCE_END,
+    get_key_prefix,
+    get_queue_prefix,
+    get_scope,
+)
+
+
+class Parked(NamedTuple):
+    """The jobs of one key and queue that are parked in a limit's line, with the sum of their estimates."""
+
+    key: str
+    queue: str
+    jobs: int
+    amount: int
+    first_id: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +50,8 @@ class RateUsage:
     """The state of one limit. Keys are stored only as hashes.
 
     Attributes:
-        used: For each quota, the calls in its last period. For a limit per key, those of the busiest key.
+        used: For each quota, the units that count against it. For a limit per key, those of the busiest key.
+        own_cap: The amount that replaces a cap's for that key, if any.
         waiting: The jobs that wait for the limit, in place or parked.
         backlog: The time until the limit has served one call of each parked job, for the key that needs longest.
         paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
@@ -36,6 +60,8 @@ class RateUsage:
 
     name: str
     used: Mapping[Quota, int]
+    own_cap: int | None
+    parked: Sequence[Parked]
     waiting: int
     backlog: timedelta
     paused_keys: int
@@ -44,6 +70,37 @@ class RateUsage:
     @property
     def per_key(self) -> bool:
         return any(rate.per_key for rate in self.used)
+
+    def get_allowed(self, quota: Quota) -> int:
+        return quota.allowed if self.own_cap is None else self.own_cap
+
+    def list_parked(self, queue: str) -> list[Parked]:
+        """Return the parked jobs of a queue for each key, starting with the key that has the most."""
+        digits = get_queue_prefix("", queue)[KEY_END:]
+        return sorted(
+            (one for one in self.parked if one.queue == digits), key=lambda one: (-one.jobs, one.first_id)
+        )
+
+
+def to_units(quota: Quota, amount: int) -> int | Decimal:
+    """Convert a stored amount to a quota's unit."""
+    return to_dollars(amount) if quota.unit == "usd" else amount
+
+
+def format_units(quota: Quota, amount: int) -> str:
+    return format_dollars(amount) if quota.unit == "usd" else format_number(amount)
+
+
+def describe_quota(quota: Quota, allowed: int) -> str:
+    """Return a phrase such as "500 per 60 s", "14 running" or "$200.00 a month"."""
+    amount = format_units(quota, allowed)
+    if quota.unit == "tokens":
+        amount = _("%(amount)s tokens") % {"amount": amount}
+    if quota.is_cap:
+        text = _("%(amount)s a day") if quota.resets == "daily" else _("%(amount)s a month")
+    else:
+        text = _("%(amount)s per %(period)s s") if quota.period_s else _("%(amount)s running")
+    return text % {"amount": amount, "period": format_number(quota.period_s)}
 
 
 class _UnixMs(Func):
@@ -84,6 +141,22 @@ def _count_used(limit: StepLimit, quota: Quota, now: datetime) -> int:
     return by_key.values_list("units", flat=True).first() or 0
 
 
+def _find_busiest_key(limit: StepLimit, now: datetime) -> str:
+    """Return the hash of the key that has spent the most of a cap, or that has the most running calls."""
+    if limit.cap:
+        top = storage_for_client().storage.list_cap_usage(limit, limit.cap.get_period(now), limit=1)
+        return top[0].key_hash if top else hash_key("")
+    holds = Signal.objects.using(stored_jobs().db).filter(scope__startswith=limit.hold_scope)
+    scope = (
+        holds.values("scope")
+        .annotate(calls=Count("*"))
+        .order_by("-calls")
+        .values_list("scope", flat=True)
+        .first()
+    )
+    return scope.removeprefix(limit.hold_scope) if scope else hash_key("")
+
+
 def _read_limit(name: str, rates: Sequence[Quota], now: datetime) -> RateUsage:
     limit = StepLimit.from_rates(name, rates, "")
     rows = RateWindow.objects.using(stored_jobs().db)
@@ -93,27 +166,48 @@ def _read_limit(name: str, rates: Sequence[Quota], now: datetime) -> RateUsage:
         get_key_prefix(bucket.rpartition(":")[2]): from_ms(until)
         for bucket, until in paused.values_list("bucket").annotate(Max("window_start"))
     }
-    parked = _count_parked(name)
-    used = {rate: _count_used(limit, rate, now) for rate in rates if rate.period_s}
-    ends = [pauses.get(key, now) + _estimate_backlog(used, count) for key, count in parked.items()]
+    state = Refusal(name=name)
+    if limit.has_holds:
+        key_hash = _find_busiest_key(limit, now) if any(rate.per_key for rate in rates) else hash_key("")
+        state = storage_for_client().storage.read_step_limit(replace(limit, key_hash=key_hash), now=now)
+    used = {
+        rate: _count_used(limit, rate, now)
+        if rate.period_s
+        else state.spent
+        if rate.is_cap
+        else state.running
+        for rate in rates
+    }
+    parked, calls, amounts = _find_parked(name), Counter[str](), Counter[str]()
+    for one in parked:
+        calls[one.key] += one.jobs
+        amounts[one.key] += one.amount
+    ends = [pauses.get(key, now) + _estimate_backlog(used, calls[key], amounts[key]) for key in calls]
     return RateUsage(
         name=name,
         used=used,
-        waiting=tickets.count() + sum(parked.values()),
+        own_cap=state.own_cap,
+        parked=parked,
+        waiting=tickets.count() + calls.total(),
         backlog=max([now, *ends, *legacy.read_bookings(limit, now)]) - now,
         paused_keys=len(pauses),
         paused_until=max(pauses.values(), default=None),
     )
 
 
-def _estimate_backlog(used: Mapping[Quota, int], calls: int) -> timedelta:
-    """Return the time for some calls at the pace of the slowest quota that has no room for them all."""
-    paces = (rate.period_s / rate.allowed for rate, count in used.items() if count + calls > rate.allowed)
-    return timedelta(seconds=calls * max(paces, default=0))
+def _estimate_backlog(used: Mapping[Quota, int], calls: int, tokens: int) -> timedelta:
+    """Return the time for some calls at the pace of the slowest quota with a period that has no room for them all."""
+    needs = {quota: tokens if quota.unit == "tokens" else calls for quota in used}
+    times = (
+        need * one.period_s / one.allowed
+        for one, need in needs.items()
+        if one.period_s and used[one] + need > one.allowed
+    )
+    return timedelta(seconds=max(times, default=0))
 
 
-def _count_parked(name: str) -> dict[str, int]:
-    """Return the number of waiters of each key that are parked (``step_lines.is_same_time()``) and not frozen."""
+def _find_parked(name: str) -> list[Parked]:
+    """Return the waiters that are parked (``step_lines.is_same_time()``) and not frozen."""
     jobs = stored_jobs().filter(pk=OuterRef("job"), state__in=("ready", "awaiting"))
     until = Cast(OuterRef("until"), BigIntegerField())
     parked = jobs.alias(change=_UnixMs("ready_at") - until).filter(change__range=(-1, 1))
@@ -121,5 +215,7 @@ def _count_parked(name: str) -> dict[str, int]:
         job=Cast(Substr("name", SINCE_END + 1), BigIntegerField()),
         until=KT("payload__until"),
     )
-    by_key = waiters.filter(Exists(parked)).values(key=Substr("name", 1, KEY_END))
-    return dict(by_key.annotate(jobs=Count("job", distinct=True)).values_list("key", "jobs"))
+    groups = waiters.filter(Exists(parked)).values_list(Substr("name", 1, QUEUE_END))
+    amount = Sum(Cast(KT("payload__amount"), BigIntegerField()), default=0)
+    rows = groups.annotate(jobs=Count("job", distinct=True), amount=amount, first_id=Min("job"))
+    return [Parked(prefix[:KEY_END], prefix[KEY_END:], *counts) for prefix, *counts in rows]

@@ -76,7 +76,8 @@ def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now
 
     is_secret = _is_secret(partition, kinds)
     keys = [
-        KeyCounts(key=_mask(text, is_secret), **counts[text]) for text in sorted(counts, key=rank)[:MAX_KEYS]
+        KeyCounts(key=format_key(text, is_secret), **counts[text])
+        for text in sorted(counts, key=rank)[:MAX_KEYS]
     ]
     return BusiestKeys(keys=keys, stopped_at=stopped_at)
 
@@ -87,7 +88,7 @@ def mask_key(jobs: QuerySet[Any], queue: str, partition: Partition, key: str) ->
     hiding = (one for one in registry if _is_secret(partition, {one.kind}))
     if not is_secret and (kinds := [kind for one in hiding for kind in (one.kind, *one.aliases)]):
         is_secret = jobs.filter(queue=queue, state__in=("ready", "awaiting"), kind__in=kinds).exists()
-    return _mask(key, is_secret)
+    return format_key(key, is_secret)
 
 
 def _classify(state: str, is_due: bool | None) -> str:
@@ -104,5 +105,5 @@ def _is_secret(partition: Partition, kinds: set[str]) -> bool:
     )
 
 
-def _mask(text: str, is_secret: bool) -> str:
+def format_key(text: str, is_secret: bool) -> str:
     return MASK if text and is_secret else mask_and_truncate(text, max_bytes=MAX_KEY_BYTES)

@@ -7,8 +7,8 @@ from decimal import Decimal
 
 from django.utils import translation
 
-from django_belay._api.formatting import DisplayCount, format_duration, format_number
-from django_belay.admin.formatting import format_dollars, format_tokens
+from django_belay._api.formatting import DisplayCount, format_dollars, format_duration, format_number
+from django_belay.admin.formatting import format_tokens
 
 
 def format_samples(language: str) -> list[str]:

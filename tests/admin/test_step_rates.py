@@ -167,7 +167,7 @@ def test_use_waiting_callers_and_pause_are_shown(viewer, belay_clock):
         text = page_text(viewer.get(OVERVIEW))
         assert "crm 0 of 10 per 1 s 0 - -" in text
         assert "shop paused keys: 1 Busiest key: 2 of 2 per 60 s 21 14 min in 5 min" in text
-        assert "shop 2 2 60 true 21 8" in command("belay_stats")
+        assert "shop 2 2 calls 60 true 21 8" in command("belay_stats")
         _, shop = json.loads(command("belay_stats", "--format=json"))["rates"]
     assert (shop["used"], shop["waiting"], shop["paused_keys"]) == (2, 21, 1)
     assert datetime.fromisoformat(shop["paused_until"]) < now + timedelta(seconds=shop["backlog_s"])

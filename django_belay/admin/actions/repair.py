@@ -14,9 +14,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import approvals, client
 from django_belay._api.due_times import parse_new_deadline
-from django_belay._api.formatting import format_number
+from django_belay._api.formatting import format_dollars, format_number
 from django_belay.admin.approval_query import can_answer
-from django_belay.admin.formatting import HTML, format_dollars, format_tokens
+from django_belay.admin.formatting import HTML, format_tokens
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.contract.actions import NewDeadline, Retry, Unfreeze

@@ -12,12 +12,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
-from django_belay._api.formatting import DisplayCount, format_number
+from django_belay._api.formatting import DisplayCount, format_dollars, format_number
 from django_belay._api.privacy import mask_keys
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.formatting import (
     format_cost,
-    format_dollars,
     format_time,
     format_timestamp,
     format_tokens,

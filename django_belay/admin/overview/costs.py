@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from django.utils.translation import gettext as _
 
+from django_belay._api.formatting import format_dollars
 from django_belay.admin.charts import PERIODS, get_slots, render_bars
-from django_belay.admin.formatting import format_cost, format_dollars, format_tokens
+from django_belay.admin.formatting import format_cost, format_tokens
 from django_belay.admin.payload import sanitize
 from django_belay.exceptions import SchemaError, StorageError
 from django_belay.queries.history import Counts, add_up, read_series, read_slots

@@ -41,7 +41,7 @@ class QueueTable:
         can_view_queues: bool,
         with_keys: bool,
     ) -> None:
-        self.with_keys = with_keys
+        self.rates, self.with_keys = metrics.step_rates, with_keys
         self.now, self.outcomes, self.can_view_queues = metrics.now, outcomes.queues, can_view_queues
         self.levels = {problem.queue: problem.level for problem in reversed(problems)}
         self.queues = list(metrics.queues)
@@ -88,7 +88,7 @@ class QueueTable:
         cells[_("Limits")] = _render_limits(
             queue, page_url("queue_change", queue.name) if self.can_view_queues else ""
         )
-        if text := describe_obstacles(queue, self.now, with_keys=self.with_keys):
+        if text := describe_obstacles(queue, self.now, rates=self.rates, with_keys=self.with_keys):
             cells[_("Limits")] = format_html('{}<div class="quiet">{}</div>', cells[_("Limits")], text)
         badges = format_html_join("", " {}", zip(_badges(queue, self.levels.get(queue.name))))
         return format_html("{}{}", link(queue.name, url), badges), cells

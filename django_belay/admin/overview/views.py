@@ -103,7 +103,7 @@ def _context(model_admin: OverviewAdmin, request: HttpRequest) -> dict[str, Any]
         "queue_count": len(table.queues),
         "queue_numbers": table.numeric_columns,
         "legend": _legend(outcomes) if outcomes.queues else "",
-        "rates": list(get_rate_rows(metrics, partial(_render_buttons, model_admin, request))),
+        "rates": list(get_rate_rows(request, metrics, partial(_render_buttons, model_admin, request))),
         "workers": list(_workers(metrics)),
         "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
         "schedules": list(_schedules(request, metrics)),

@@ -7,19 +7,24 @@ from django.core.management.base import CommandParser
 from django.db import DatabaseError
 
 from django_belay import conf
+from django_belay._api.caps import get_cap
 from django_belay._api.step_rates import check_name, lift_pause
+from django_belay.conf import tenants
+from django_belay.contract.money import format_amount, to_dollars
 from django_belay.engine.endings.outcomes import PAUSED_RATES
 from django_belay.exceptions import StorageError
 from django_belay.failures import stored_jobs
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
+from django_belay.problems.caps import list_usage, parse_period
 from django_belay.problems.step_rates import read_usage
 from django_belay.queries.last_error import LastError
 from django_belay.queries.retrying import current_errors
+from django_belay.records.quotas import CapUsage, Quota
 
 
 class Command(output.PrintingCommand):
-    help = "Controls the rate limits of steps."
+    help = "Controls the rate limits of steps, and shows the usage of caps."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
@@ -29,6 +34,38 @@ class Command(output.PrintingCommand):
         lift.add_argument("name", type=arguments.name, metavar="NAME", help="The limit's name in RATES.")
         output.add_dry_run(lift)
         output.add_format(lift)
+        usage = actions.add_parser("usage", help="List what each key of a cap has used in one period.")
+        usage.add_argument("name", type=arguments.name, metavar="NAME", help="The cap's name in RATES.")
+        usage.add_argument("--key", help="List only this key.")
+        usage.add_argument(
+            "--on",
+            default="",
+            metavar="DATE",
+            help="A day (2030-01-31) or month (2030-01). Defaults to today.",
+        )
+        output.add_format(usage)
+
+    def _usage(self, options: dict[str, Any]) -> None:
+        cap = get_cap(options["name"])
+        period = parse_period(cap, options["on"])
+        is_current = period == parse_period(cap, "")  # Earlier amounts are not stored.
+        rows = [
+            {
+                **({"schema": one.schema or tenants.get_public_schema()} if tenants.has_schemas() else {}),
+                "key": one.key if cap.per_key else None,
+                "period": period,
+                "usd": format_amount(to_dollars(one.usd_micros)),
+                "tokens": one.tokens,
+                "allowed": _format_allowed(cap, one) if is_current else None,
+            }
+            for one in list_usage(options["name"], period)
+            if options["key"] in (None, one.key)
+        ]
+        if rows or self.format != "text":
+            columns = list(rows[0]) if rows else []
+            self.write_items("usage", rows, as_json=dict, columns=columns, row=lambda row: list(row.values()))
+        else:
+            self.stdout.write(f"No usage in {period}.")
 
     def _lift(self, options: dict[str, Any]) -> None:
         name = options["name"]
@@ -56,6 +93,11 @@ class Command(output.PrintingCommand):
             self.stderr.write(f"Could not look for jobs that wait out their own delay: {error}")
             return []
         return [job_id for job_id, rates in rows if name in json.loads(rates)]
+
+
+def _format_allowed(cap: Quota, usage: CapUsage) -> str | int:
+    allowed = cap.allowed if usage.allowed is None else usage.allowed
+    return format_amount(to_dollars(allowed)) if cap.unit == "usd" else allowed
 
 
 def _describe_delayed_jobs(job_ids: list[int]) -> str:

@@ -15,7 +15,7 @@ from django_belay.problems.metrics import Metrics
 from django_belay.problems.obstacles import describe_obstacles
 from django_belay.problems.rules import examine
 from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
-from django_belay.problems.step_rates import RateUsage
+from django_belay.problems.step_rates import RateUsage, to_units
 from django_belay.queries.keys import COUNTS, BusiestKeys, find_busiest_keys
 
 COLUMNS = (
@@ -57,7 +57,10 @@ class Command(output.PrintingCommand):
         queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
         busiest = _find_keys(metrics, {queue["queue"] for queue in queues})
         startable = {queue.name: queue.backlog.count for queue in metrics.queues}
-        obstacles = {one.name: describe_obstacles(one, metrics.now, with_keys=True) for one in metrics.queues}
+        obstacles = {
+            one.name: describe_obstacles(one, metrics.now, rates=metrics.step_rates, with_keys=True)
+            for one in metrics.queues
+        }
         for queue in queues:
             queue["obstacles"] = obstacles.get(queue["queue"], "")
             queue["startable"] = min(startable.get(queue["queue"], 0), queue["ready"])
@@ -158,9 +161,10 @@ class Command(output.PrintingCommand):
 def _describe_quota(usage: RateUsage, rate: Rate) -> dict[str, Any]:
     return {
         "name": usage.name,
-        "used": usage.used[rate],
-        "allowed": rate.allowed,
-        "period": rate.period_s,
+        "used": to_units(rate, usage.used[rate]),
+        "allowed": to_units(rate, usage.get_allowed(rate)),
+        "unit": rate.unit,
+        "period": rate.period_s or rate.resets or None,
         "per_key": rate.per_key,
         "waiting": usage.waiting,
         "backlog_s": round(usage.backlog.total_seconds()),
