@@ -23,7 +23,6 @@ from pathlib import Path
 
 from soak.tenants.records import Options, Request, append
 
-RESPONSE_S = 0.02
 NEW_TENANT_PAGES = 3
 #: The pages that each busy tenant has left once the API is ending.
 FINAL_PAGES = 10
@@ -101,13 +100,14 @@ def _serve(api: Api, listener: socket.socket, directory: Path) -> None:
             with lock:
                 request, retry_after = api.respond(self.arrived_at, tenant, page)
                 append(directory, request)
-            time.sleep(RESPONSE_S)
+            time.sleep(request.seconds)
             self.send_response_only(request.status)
             if request.status == 429:
                 self.send_header("Retry-After", str(retry_after))
             self.end_headers()
             if request.status == 200:
-                self.wfile.write(json.dumps({"item": [tenant, page], "is_last": request.is_last}).encode())
+                body = {"item": [tenant, page], "is_last": request.is_last, "tokens": request.tokens}
+                self.wfile.write(json.dumps(body).encode())
 
     server = ThreadingHTTPServer(listener.getsockname(), Handler, bind_and_activate=False)
     server.socket.close()

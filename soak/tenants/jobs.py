@@ -46,21 +46,22 @@ def log_run(ctx: JobContext | AsyncJobContext) -> None:
     append(settings.SOAK_DIRECTORY, Run(time.time(), row.id, ready_at, len(row.errors)))
 
 
-@api_step
-def fetch_page(tenant: int, page: int) -> dict[str, Any]:
+def request_page(tenant: int, page: int) -> dict[str, Any]:
     with socket.create_connection(ADDRESS, timeout=30) as connection, connection.makefile("rb") as reader:
         connection.sendall(REQUEST % (tenant, page))
         return parse(reader.read())
 
 
-@api_step
-async def afetch_page(tenant: int, page: int) -> dict[str, Any]:
+async def arequest_page(tenant: int, page: int) -> dict[str, Any]:
     reader, writer = await asyncio.open_connection(*ADDRESS)
     try:
         writer.write(REQUEST % (tenant, page))
         return parse(await reader.read())
     finally:
         writer.close()
+
+
+fetch_page, afetch_page = api_step(request_page), api_step(arequest_page)
 
 
 @job

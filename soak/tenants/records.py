@@ -32,13 +32,15 @@ class Options:
 
 @dataclass(frozen=True)
 class Request:
-    """A request, at the time that it reached the API."""
+    """A request, at the time that it reached the API, with the time that its answer took and the tokens billed."""
 
     at: float
     tenant: int
     page: int
     status: int
     is_last: bool = False
+    seconds: float = 0.02
+    tokens: int = 0
 
 
 @dataclass(frozen=True)

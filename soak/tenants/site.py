@@ -1,4 +1,4 @@
-"""Start the API, the storage and the workers that both scenarios use, and report a run."""
+"""Start the API, the storage and the workers that the scenarios use, and report a run."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def parse_arguments(parser: argparse.ArgumentParser, defaults: Options) -> tuple
     return args, Options(**{name: getattr(args, name) for name in asdict(defaults)})
 
 
-def start(args: argparse.Namespace, options: Options, api: Api, stack: ExitStack) -> tuple[WorkerPool, Path]:
+def start(
+    args: argparse.Namespace, options: Options, api: Api, stack: ExitStack, settings: str = SETTINGS
+) -> tuple[WorkerPool, Path]:
     """Set up Django, and return the running workers and the directory of the logs."""
     print(f"{args.storage}: {options}")
     directory = Path(tempfile.mkdtemp(prefix="belay-tenants-"))
@@ -70,11 +72,11 @@ def start(args: argparse.Namespace, options: Options, api: Api, stack: ExitStack
     os.environ["SOAK_DIRECTORY"] = str(directory)
     os.environ["SOAK_OPTIONS"] = json.dumps(asdict(options))
     if args.storage == "journal":
-        stack.enter_context(journal_site(directory, options.slots, SETTINGS))
+        stack.enter_context(journal_site(directory, options.slots, settings))
         call_command("migrate", verbosity=0)
     else:
         name = f"belay_soak_tenants_{os.getpid()}"
-        stack.enter_context(bench_site(name, {}, force=args.postgres, settings=SETTINGS))
+        stack.enter_context(bench_site(name, {}, force=args.postgres, settings=settings))
         call_command("belay_migrate", verbosity=0)  # Create the partition's index.
     command = shlex.join([sys.executable, "-m", "django", "belay_worker"])
     workers = WorkerPool(command, WORKERS, environment={}, logs=directory, rng=random.Random(), skew_s=0)
