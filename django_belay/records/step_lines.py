@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 from django_belay.contract.job import JSON, Job
 from django_belay.records.reserved import SHARE, WAITER_SCOPE
 from django_belay.records.slices import from_ms, to_ms
-from django_belay.records.step_limits import StepLimit, make_ticket
+from django_belay.records.step_limits import StepLimit, count_needed_tokens, make_ticket
 
 # Where each part of a waiter's name ends. Other modules use these only in queries.
 KEY_END, QUEUE_END, PRIORITY_END, LEVEL_END, GROUP_END, SINCE_END, NAME_END = 18, 30, 40, 41, 53, 67, 86
@@ -206,6 +206,20 @@ def get_share_counter(limit_name: str, queue_prefix: str, now: datetime) -> tupl
     """Return the ``bucket`` and ``window_start`` of the row that counts a queue's calls outside its turns."""
     window = to_ms(now) // SHARE_WINDOW_MS * SHARE_WINDOW_MS + SHARE_TTL_MS
     return f"{SHARE}{json.dumps(limit_name)}:{queue_prefix}", window
+
+
+def get_call_size(limit: StepLimit, amount: int) -> int:
+    """Return what a call with this estimate counts toward its queue's share of a limit.
+
+    That is its tokens if the limit has a quota of them, but at least those at which its quota of calls is as tight.
+    """
+    first = limit.quotas[0]
+    tokens = next((quota for quota in limit.windows if quota.unit == "tokens"), None)
+    if tokens is None:
+        return 1
+    if first.unit == "calls":
+        amount = max(amount, tokens.allowed * first.period_s // (first.allowed * tokens.period_s))
+    return count_needed_tokens(tokens, amount)
 
 
 def get_priority_prefix(key_hash: str, queue: str, priority: int) -> str:

@@ -258,7 +258,9 @@ class Search(_Walk):
                 return
             waiter = next(walks[queue], None)
             if waiter and self._admit(waiter):
-                turns.serve(queue)
+                turns.serve(
+                    queue, step_lines.get_call_size(self._limit, waiter.amount) if turns.weights else 1
+                )
                 self._chosen.append(waiter)
                 state.queue = queue
                 state.set_last_turn(waiter.name)

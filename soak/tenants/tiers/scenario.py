@@ -88,7 +88,7 @@ class Scenario:
             tenant, steps = handle.job.input["tenant"], handle.steps()
             usd_micros, tokens = recorded.get(tenant, (0, 0))
             recorded[tenant] = Spend(
-                usd_micros + sum(step.usd_micros for step in steps),
+                usd_micros + int(sum(step.usd for step in steps) * 1_000_000),
                 tokens + sum(step.tokens for step in steps),
             )
             is_held = tenant >= self._options.tenants and handle.state == "ready"

@@ -8,7 +8,7 @@ from itertools import chain
 
 import pytest
 
-from django_belay import step
+from django_belay import Cost, step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.admission import Limits, Partition
@@ -140,6 +140,20 @@ def test_queues_take_turns_in_proportion_to_their_weights(site, allowed):
     site.add("heavy", 8, queue="other")
     site.deploy(allowed, weight=3)
     assert sorted(chain(*site.serve(8 // allowed))) == ["a", "b", *["heavy"] * 6]
+
+
+@pytest.mark.parametrize(("tokens", "heavy_calls"), [(100, 3), (200, 6)])
+def test_call_with_many_tokens_costs_its_queue_more_turns(site, tokens, heavy_calls):
+    """Up to 100 tokens a call, the quota of calls is the tighter one."""
+    site.deploy(2, Quota(unit="tokens", allowed=200, period_s=60), weight=3)
+    limited = step(
+        name="call", rate="api", estimate=lambda name: Cost(tokens=tokens if name == "light" else 10)
+    )
+    site.call = limited(lambda name: site.calls.append(name))
+    site.add("light", 4)
+    site.add("heavy", 14, queue="other")
+    calls = list(chain(*site.serve(9)))
+    assert calls[: 2 * (heavy_calls + 1)].count("light") == 2
 
 
 def test_queue_saves_up_no_turns_while_it_has_no_waiter(site):

@@ -211,7 +211,8 @@ class Throttle:
         """Have the line charge the job's queue for a call that it didn't wake the job for."""
         queue = step_lines.get_queue_prefix(limit.key_hash, self._job.queue)
         counter = step_lines.get_share_counter(limit.name, queue, self._services.clock.now())
-        self._job_run.write(self._services.storage.debit_counters, [(*counter, 1)])
+        size = step_lines.get_call_size(limit, limit.get_amount(self._units.call))
+        self._job_run.write(self._services.storage.debit_counters, [(*counter, size)])
 
     def _read_wake_up(self) -> None:
         """Find out whether this limit's line woke the job, which may instead have been rescheduled or retried."""
