@@ -18,7 +18,7 @@ def observe(requests, **changes):
     seen = Observations(
         options=Options(tenants=3, rate=15),
         phases={"running": (0, 14), "tokens": (14, 21), "calls": (21, 28)},
-        raised_at=7,
+        raised_at=4,
         requests=requests,
         states=Counter(["succeeded", "at a cap"]),
         recorded=spends,
@@ -29,11 +29,11 @@ def observe(requests, **changes):
 
 @pytest.fixture
 def requests():
-    """A round of 14 calls each second. Tenants 5 and 8 have one call in each of the first 14."""
+    """A round of 14 calls each second. Tenants 5 and 8 have one call in each of the first seven."""
     return [
         Request(second, tenant, 14 * second + index, 200, seconds=1, tokens=850)
         for second in range(28)
-        for index, tenant in enumerate([*ROUND[:-2], 5, 8] if second < 14 else ROUND)
+        for index, tenant in enumerate([*ROUND[:-2], 5, 8] if second < 7 else ROUND)
     ]
 
 
@@ -53,7 +53,7 @@ def test_correct_run_passes(requests):
         ("tokens", slice(0, 1), {"tokens": 1_000}),
         ("running", slice(0, 1), {"seconds": 1.5}),
         ("running-used", slice(None), {"seconds": 0.8}),
-        ("weights-calls", slice(-1, None), {"tenant": 0}),
+        ("weights", slice(-3, None), {"tenant": 0}),
         ("caps", slice(4, 5), {"tenant": 5}),
         ("caps", slice(-1, None), {"tenant": 8}),
     ],
@@ -61,6 +61,13 @@ def test_correct_run_passes(requests):
 def test_fault_in_the_ledger_is_detected(requests, failure, positions, changes):
     requests[positions] = [replace(request, **changes) for request in requests[positions]]
     assert find_failures(observe(requests)) == [failure]
+
+
+def test_phases_whose_wrong_shares_cancel_out_are_detected(requests):
+    for second in range(7):
+        for index, tenant in (14 * (14 + second), 2), (14 * (21 + second) + 13, 0):
+            requests[index] = replace(requests[index], tenant=tenant)
+    assert find_failures(observe(requests)) == ["weights-tokens", "weights-calls"]
 
 
 def test_tokens_beyond_an_estimate_are_allowed(requests):

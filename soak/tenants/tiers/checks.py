@@ -15,8 +15,10 @@ from soak.tenants.records import Options, Request
 from soak.tenants.tiers.provider import ESTIMATE, MAX_RUNNING, PRICE, WEIGHTS, get_tier, get_token_quota
 
 #: The amount of a capped tenant before and after it is raised.
-CAPS = (Decimal("0.20"), Decimal("0.40"))
+CAPS = (Decimal("0.10"), Decimal("0.20"))
 MAX_SHARE_ERROR = 0.1
+#: A job may make all its calls in one turn, which its queue may pay for only in the next phase.
+MAX_CALLS = 4
 
 
 class Spend(NamedTuple):
@@ -67,7 +69,8 @@ def run_checks(seen: Observations) -> dict[str, tuple[bool, str]]:
         "tokens": _check_tokens(seen),
         "running": _check_running(seen),
         "running-used": _check_running_used(seen),
-        **{f"weights-{quota}": _check_weights(seen.list_requests(quota)) for quota in seen.phases},
+        "weights": _check_weights([one for quota in seen.phases for one in seen.list_requests(quota)], 0),
+        **{f"weights-{quota}": _check_weights(seen.list_requests(quota), MAX_CALLS) for quota in seen.phases},
         "caps": _check_caps(seen),
         "usage": _check_usage(seen),
         "jobs": (set(seen.states) == {"succeeded", "at a cap"}, describe_counts(seen.states)),
@@ -100,16 +103,18 @@ def _check_running_used(seen: Observations) -> tuple[bool, str]:
     return use >= MIN_USE, f"{use:.1%} for {end - start:.0f} s, including a kill"
 
 
-def _check_weights(requests: list[Request]) -> tuple[bool, str]:
+def _check_weights(requests: list[Request], slack: int) -> tuple[bool, str]:
     calls = Counter(get_tier(request.tenant) for request in requests)
-    unit = len(requests) / sum(WEIGHTS.values())
-    error = (
-        max(abs(calls[tier] / (unit * weight) - 1) for tier, weight in WEIGHTS.items()) if unit else math.inf
+    shares = {
+        tier: max(len(requests), 1) * weight / sum(WEIGHTS.values()) for tier, weight in WEIGHTS.items()
+    }
+    passed = all(
+        abs(calls[tier] - share) <= MAX_SHARE_ERROR * share + slack for tier, share in shares.items()
     )
-    return (
-        error <= MAX_SHARE_ERROR,
-        f"{':'.join(str(calls[tier]) for tier in WEIGHTS)} calls, off by {error:.1%}",
-    )
+    error = max(abs(calls[tier] / share - 1) for tier, share in shares.items())
+    return passed and bool(
+        requests
+    ), f"{':'.join(str(calls[tier]) for tier in WEIGHTS)} calls, off by {error:.1%}"
 
 
 def _check_caps(seen: Observations) -> tuple[bool, str]:

@@ -13,13 +13,13 @@ from django_belay import JobHandle, client, rates
 from soak.tenants.records import Options, Request, read
 from soak.tenants.site import TIMEOUT_S, kill_worker
 from soak.tenants.tiers import jobs
-from soak.tenants.tiers.checks import CAPS, Observations, Spend, list_capped_tenants
+from soak.tenants.tiers.checks import CAPS, MAX_CALLS, Observations, Spend, list_capped_tenants
 from soak.tenants.tiers.provider import PHASES, PRICE, WEIGHTS, Provider, get_tier
 from soak.workers import WorkerPool
 
 #: The unfinished jobs that each tier keeps. The lightest has the jobs with the most calls.
 BACKLOGS = {"free": 12, "pro": 20, "enterprise": 45}
-CALLS = {"free": (3, 4), "pro": (1, 3), "enterprise": (1, 2)}
+CALLS = {"free": (3, MAX_CALLS), "pro": (1, 3), "enterprise": (1, 2)}
 TICK_S = 1.0
 WARM_UP_S = 10
 
@@ -38,7 +38,7 @@ class Scenario:
         options, phases, raised_at = self._options, {}, math.inf
         self._put_caps(0)
         for tenant in list_capped_tenants(options):
-            for _ in range(2 * int(CAPS[-1] / PRICE)):
+            for _ in range(int(CAPS[-1] / PRICE)):
                 self._add(tenant)
         self._wait(WARM_UP_S, self._fill_backlogs)
         for self._provider.phase.value, phase in enumerate(PHASES):
