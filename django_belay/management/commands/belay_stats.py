@@ -6,7 +6,6 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
-from django_belay.contract.admission import Rate
 from django_belay.contract.state import format_state
 from django_belay.failures import stats_with_retrying, stored_jobs
 from django_belay.inspection.waiting import wait_for_index
@@ -17,6 +16,7 @@ from django_belay.problems.rules import examine
 from django_belay.problems.snapshots import describe_snapshot, has_transaction_stats
 from django_belay.problems.step_rates import RateUsage, to_units
 from django_belay.queries.keys import COUNTS, BusiestKeys, find_busiest_keys
+from django_belay.records.quotas import Quota
 
 COLUMNS = (
     "queue",
@@ -158,7 +158,7 @@ class Command(output.PrintingCommand):
         )
 
 
-def _describe_quota(usage: RateUsage, rate: Rate) -> dict[str, Any]:
+def _describe_quota(usage: RateUsage, rate: Quota) -> dict[str, Any]:
     return {
         "name": usage.name,
         "used": to_units(rate, usage.used[rate]),
