@@ -548,6 +548,27 @@ def test_job_may_rework_the_results_that_it_collected_before_a_retry(driver, mak
     driver.deploy(job).finish()
 
 
+@pytest.mark.parametrize("item", [int, lambda number: (number, *range(120))], ids=["numbers", "long"])
+@pytest.mark.parametrize("items", [list, set])
+def test_job_may_make_calls_while_it_collects_the_results_of_a_replayed_pool(driver, items, item):
+    failures = []
+
+    def job(ctx):
+        gallery, has_results = Service(done=items()), threading.Event()
+        has_started = threading.Event()
+        with ThreadPoolExecutor(3) as pool:
+            slow = pool.submit(gallery.call, lambda _: [has_started.set(), has_results.wait()])
+            slow.result() if failures else has_started.wait()  # A replay is quicker than the loop.
+            for number in range(3):
+                use(number)
+                getattr(gallery.done, "append" if items is list else "add")(item(number))
+            has_results.set()
+        fail_first(failures)
+        use("publish")
+
+    driver.deploy(job).finish()
+
+
 class SlowSubmitter(ThreadPoolExecutor):
     """A pool whose calls start before ``submit()`` returns."""
 

@@ -49,8 +49,8 @@ FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 MAX_ITEMS, _MAX_TEXT = 200, 1_000
 
 
-class _Length(str):
-    """Stands for a container that is too large for an outline."""
+class _Summary(str):
+    """Stands for a table or a container whose items an outline omits."""
 
 
 def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = None) -> Any:
@@ -63,7 +63,7 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
     if cls in SCALARS:
         return [len(value), value[:_MAX_TEXT]] if cls in (str, bytes) and len(value) > _MAX_TEXT else value
     if (cls is dict or cls is list) and not 0 < len(value) <= room:  # A shortcut for the commonest case.
-        return _Length(f"{len(value)} items") if value else cls()
+        return _Summary(f"{len(value)} items") if value else cls()
     if is_model(value):
         is_saved = not value._state.adding
         if is_saved and instances is not None:
@@ -71,22 +71,23 @@ def outline(value: Any, room: int = MAX_ITEMS, instances: list[Any] | None = Non
         return describe(value) if is_saved else value._meta.label
     if issubclass(cls, (*_COLLECTIONS, bytearray)) or is_read_only_mapping(value):
         if len(value) > room:
-            return _Length(f"{len(value)} items")
+            return _Summary(f"{len(value)} items")
     elif _is_own(cls) or issubclass(cls, _LOGGERS):
         return UNKNOWN
     elif find_table_type(value):
-        return fingerprint([outline(cell, 0) for cell in sample_table(value, room or 1)])
+        return _Summary(fingerprint([outline(cell, 0) for cell in sample_table(value, room or 1)]))
     items = read_items(value)
     if items is None and is_plain_object(value):
         items = read_public(value)
     if items is None:
         return describe(value)
     if len(items) > room:
-        return _Length(f"{len(items)} items")
+        return _Summary(f"{len(items)} items")
     share = (room - len(items)) // (sum(type(item) not in SCALARS for item in items.values()) or 1)
     parts = {key: outline(item, share, instances) for key, item in items.items()}
     if issubclass(cls, (set, frozenset)):
-        return set(map(describe, parts.values()))
+        is_whole = None not in _iter_items(list(parts.values()), "", is_listed=True)
+        return set(map(describe, parts.values())) if is_whole else _Summary(f"{len(items)} items")
     return list(parts.values()) if issubclass(cls, (list, tuple, deque)) else parts
 
 
@@ -104,7 +105,7 @@ def _iter_items(data: Any, path: str, *, is_listed: bool) -> Iterator[str | None
     elif type(data) in (list, set):
         for item in data:
             yield from _iter_items(item, path, is_listed=True)
-    elif type(data) is _Length:
+    elif type(data) is _Summary:
         yield None
     elif is_listed:
         yield f"{path}={describe(data)}"

@@ -13,7 +13,7 @@ value and the job's position. A replay whose value differs there diverges.
 A run that ends before that call records the hashes without a position. The next run may rightly add to the values, so it
 compares only a container that may have been changed twice, and that none of its own steps has changed. An attribute or a
 variable that has no hash must have changed by the time that the job does new work. If the job only adds to it, it must also
-end up with the items that it gained during the replayed steps, since only the job's own code can add those again.
+have the items that it gained during the replayed steps once the job starts a step alone, or returns.
 """
 
 from __future__ import annotations
@@ -82,11 +82,6 @@ class SharedValue:
             return count_items(outline(self.value, room))
         return None
 
-    def lacks_items(self) -> bool:
-        """Return whether an added item is missing, unless the job has replaced the value or removed others from it."""
-        items = self.count_items(_MAX_ITEMS) if self.added and self.value is self.first else None
-        return items is not None and self.seen <= items and not self.added <= items
-
     def compute_hash(self) -> str:
         try:
             return fingerprint(_without_order(outline(self.value, MAX_ITEMS if self.name else _MAX_ITEMS)))
@@ -139,12 +134,31 @@ class SharedData:
 
     def check(self, calls: Calls) -> None:
         """Check the values as the job begins a durable call. Their hashes count only if the job is alone."""
-        if is_alone(calls):
+        if not is_alone(calls):
+            self._check_unchanged(calls)
+        # If the earlier run made this call beside its pool, the job's own changes may be yet to come.
+        elif all(map(self._has_position, self._expected)) or not any(calls.history.unused(None)):
             self._settle(calls, calls.sequence.position)
-        else:
-            self.check_before_work(calls)
 
     def check_before_work(self, calls: Calls) -> None:
+        """Check the values as a step's function begins. A job that is alone has then caught up with its earlier runs."""
+        self._check_unchanged(calls)
+        if is_alone(calls):
+            self._check_items()
+
+    def _check_items(self) -> None:
+        for shared in filter(self._lacks_items, list(self.pending.values())):
+            shared.report()
+            shared.added.clear()  # It was accepted, or is not the job's own data.
+
+    def _lacks_items(self, shared: SharedValue) -> bool:
+        """Return whether an added item is missing, unless the job has replaced the value or removed others from it."""
+        if not shared.added or shared.value is not shared.first or self._has_position(shared):
+            return False
+        items = shared.count_items(_MAX_ITEMS)
+        return items is not None and shared.seen <= items and not shared.added <= items
+
+    def _check_unchanged(self, calls: Calls) -> None:
         """Report what is still unchanged, if the job's tasks have observed the outcomes of all earlier runs."""
         if self._expected and not (has_threads(calls) or calls.history.is_replaying()):
             self._check_expected()
@@ -153,6 +167,7 @@ class SharedData:
         """Check the values of a job that has returned, or record those of one that is going to run again."""
         if error is None and not (calls.root.live_tasks or has_threads(calls)):
             self._settle(calls, calls.root.position, is_last=True)
+            self._check_items()
         elif error is None:
             self._check_expected()
         else:
@@ -173,10 +188,11 @@ class SharedData:
     def _settle(self, calls: Calls, position: str, *, is_last: bool = False) -> None:
         pending, self.pending, unrecorded = self.pending, {}, []
         self._check_expected()
-        for shared in pending.values():
+        for key, shared in pending.items():
+            if self._lacks_items(shared):  # The job may still be collecting the results of its pool.
+                self.pending[key] = shared
+                continue
             recorded = None if shared.is_live else self._find_hash(shared)
-            if shared.added and not self._has_position(shared) and shared.lacks_items():
-                shared.report()
             if recorded:
                 is_comparable = recorded.position == position or (not recorded.position and shared.may_repeat)
                 if is_comparable and shared.compute_hash() != recorded.value:
