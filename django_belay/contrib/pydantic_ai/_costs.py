@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from functools import cache
@@ -38,14 +38,14 @@ def is_same_response(first: ModelResponse, second: ModelResponse) -> bool:
     return bool(first.provider_response_id) and first.provider_response_id == second.provider_response_id
 
 
-async def check_usage(response: ModelResponse, price: Price | None) -> None:
+async def check_usage(response: ModelResponse, price: Price | None, caps: Mapping[str, str]) -> None:
     for billed in _billed_responses(response):
         if billed.state == "suspended" and not billed.usage.total_tokens:
             continue  # A background response reports its usage when it finishes.
         # Look for a price again, so that a job that failed here can be retried once there is one.
         is_priced = billed.usage.cost is not None or _find_price(billed, price) is not None
         if not is_priced or billed.usage.unmeasured_requests:
-            await _check_budgets(billed, is_priced=is_priced)
+            await _check_budgets(billed, caps, is_priced=is_priced)
 
 
 def _billed_responses(response: ModelResponse) -> list[ModelResponse]:
@@ -71,8 +71,8 @@ def _find_price(response: ModelResponse, price: Price | None) -> Decimal | None:
     return response.usage.cost
 
 
-async def _check_budgets(response: ModelResponse, *, is_priced: bool) -> None:
-    """Fail the job if a budget that includes it cannot count the response."""
+async def _check_budgets(response: ModelResponse, caps: Mapping[str, str], *, is_priced: bool) -> None:
+    """Fail the job if a budget that includes it, or one of the ``caps`` by unit, cannot count the response."""
     context, is_measured = current_async_context(), not response.usage.unmeasured_requests
     problem = f"Model {response.model_name!r} {'has no known price' if is_measured else 'reported no usage'}"
     ancestors = [(await client.aget(job_id)).job for job_id in get_ancestors(context.job)]
@@ -84,6 +84,12 @@ async def _check_budgets(response: ModelResponse, *, is_priced: bool) -> None:
             )
         if job.budget_tokens is not None and not is_measured:
             await context.fail(f"{problem}, so the token budget of job {job.id} cannot be enforced.")
+    if "usd" in caps and not is_priced:
+        await context.fail(
+            f"{problem}, so cap {caps['usd']!r} cannot be enforced. Pass a price function to DurableAgent."
+        )
+    if "tokens" in caps and not is_measured:
+        await context.fail(f"{problem}, so cap {caps['tokens']!r} cannot be enforced.")
     if not is_priced:
         _warn_once(problem)
 

@@ -25,6 +25,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai import _costs
+from django_belay.contrib.pydantic_ai._limits import RequestLimits
 from django_belay.contrib.pydantic_ai._text import TextEvents
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.durable.waits.timers import Timer
@@ -53,6 +54,8 @@ class ModelSteps(AbstractCapability[Any]):
     price: _costs.Price | None
     retries: JobOptions
     emit_text: bool
+    limits: RequestLimits
+    arguments: dict[str, Any]
     turn: int = 0
     failures: int = 0
     failing_since: str | None = None
@@ -156,7 +159,14 @@ class _RecordedModel(WrapperModel):
     ) -> ModelResponse:
         steps, suspended = self._steps, _find_suspended(messages)
 
-        @step(name="model", max_attempts=1, cost=lambda data: _costs.calculate_cost(_load(data), suspended))
+        limits = steps.limits.bind({**steps.arguments, "messages": messages})
+
+        @step(
+            name="model",
+            max_attempts=1,
+            cost=lambda data: _costs.calculate_cost(_load(data), suspended),
+            **limits,
+        )
         async def request() -> JSON:
             try:
                 response = await send()
@@ -193,7 +203,7 @@ class _RecordedModel(WrapperModel):
                     raise
         steps.failures, steps.failing_since, self._next_at = 0, None, data.get(_NEXT_AT)
         self._polls += 1
-        await _costs.check_usage(response := _load(data), steps.price)
+        await _costs.check_usage(response := _load(data), steps.price, steps.limits.find_caps())
         return response
 
     async def _send(

@@ -66,9 +66,9 @@ PAGES = (
     Page(
         "management",
         "Queues, schedules and problems",
-        "These modules change [queues](../../how-to/queues.md) and [schedules](../../how-to/schedules.md) while workers run, find\n"
+        "These modules change [queues](../../how-to/queues.md), [caps](../../how-to/budgets.md#cap-a-tenants-spending) and [schedules](../../how-to/schedules.md) while workers run, find\n"
         "[problems](../../how-to/troubleshooting.md), and [group failures](../../how-to/admin.md) by their cause.",
-        ("queues", "schedules", "failures", "problems"),
+        ("queues", "rates", "schedules", "failures", "problems"),
     ),
     Page(
         "testing",

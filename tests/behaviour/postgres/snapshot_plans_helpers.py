@@ -72,6 +72,10 @@ def make_values(job_id: int) -> dict[str, Any]:
         "prefix": f"{key}:", "prefixes": [f"{key}:"], "ticket_bucket": f"$ticket:{key}", "ticket": 10**6,
         "first_ticket_key": 10**5, "line_scope": "$rate_line", "line": key, "signatures": "{}",
         "due_scope": "$rate_due", "since_ms": 10**5, "due_ms": 10**6, "first_ready_at": recent[0],
+        "limits::json": json.dumps([{
+            "position": 0, "ticket_bucket": f"$ticket:{key}", "amount_bucket": "amount", "amount": 1, "line": key,
+            "waiter_scope": WAITERS["scope"],
+        }]), "lines": [key],
     }  # fmt: skip
 
 

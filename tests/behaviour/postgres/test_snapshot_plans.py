@@ -86,7 +86,7 @@ NOT_CHECKED = {
     ),
     **because("It describes whole queues for an operator.", "list_used_queues", "queue_kinds", "queue_stats"),
     **because("It runs only when statistics are read.", "count_due_by_key", "count_due_by_key_head"),
-    **because("An operator runs it.", "lift_step_pauses"),
+    **because("An operator runs it.", "lift_step_pauses", "erase_cap_usage"),
 }
 
 #: The finished jobs of each kind, and the dead rows that a statement may read.

@@ -22,6 +22,7 @@ from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.db import storage_for_client
 from django_belay.records.messages import Inbox, digest
+from django_belay.records.quotas import LimitKey
 from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
 from django_belay.storage.transfer import TABLES, TIMESTAMP_COLUMNS
@@ -43,6 +44,11 @@ def populate() -> None:
     [first_job] = claim()
     storage.put_step(first_job.id, NewStep(name="s", value=b'{"a":1}', usd_micros=7, tokens=3), now=now)
     storage.put_step(first_job.id, NewStep(name="raw", value=b"\xff\x00"), now=now)
+    cap = LimitKey("plan", "7", "north")
+    storage.put_step(
+        first_job.id, NewStep(name="paid", value=b"1", usd_micros=2**40), charges=[(cap, "2030-01")], now=now
+    )
+    storage.put_cap(cap, usd_micros=5, tokens=None, now=now)
     storage.append_event(first_job.id, {"done": 1}, now=now)
     storage.append_event(first_job.id, ["again"], now=now)
     ack(first_job, Succeeded(b"\x83etf"))
@@ -115,7 +121,7 @@ def test_round_trip_preserves_all_rows(tmp_path: Path, use_journal: Callable[[],
     populate()
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     counts = transfer("export", str(first))
-    assert 0 not in {counts[table] for table in ("jobs", "steps", "events", "signals")}
+    assert 0 not in {counts[table] for table in ("jobs", "steps", "events", "signals", "usage")}
     with use_journal():
         assert transfer("import", str(first), "--dry-run")["jobs"] == counts["jobs"]
         assert transfer("export", str(tmp_path / "none"), "--dry-run")["jobs"] == 0

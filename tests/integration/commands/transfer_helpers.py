@@ -40,5 +40,5 @@ def empty_tables() -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "TRUNCATE belay_jobs, belay_steps, belay_events, belay_signals, belay_rate, belay_queues, belay_crons,"
-            " belay_x_queues, belay_x_queue_pauses, belay_x_cron_slots, belay_x_crons"
+            " belay_x_queues, belay_x_queue_pauses, belay_x_cron_slots, belay_x_crons, belay_x_usage"
         )

@@ -37,14 +37,21 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.models.test import TestModel
 
-from django_belay import Budget, Cost, approvals, job, step
+from django_belay import Budget, Cost, approvals, job, rates, step, steps
+from django_belay.checks import check_belay
 from django_belay.client import aget
 from django_belay.contrib.pydantic_ai import DurableAgent
 from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed, StepMismatch
 from django_belay.steps import current_async_context, current_context, current_step
-from django_belay.testing import drain
+from django_belay.testing import drain, override_belay
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock"), pytest.mark.release]
+
+
+@pytest.fixture(autouse=True)
+def _forget_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the limits of these agents from the system checks of other tests."""
+    monkeypatch.setattr(steps, "definitions", [])
 
 
 PROGRAMS: list[Callable[[], Any]] = []
@@ -418,6 +425,44 @@ def test_unpriced_model_fails_a_dollar_budget(ask) -> None:
     prices["local"] = Decimal("0.1")
     handle.retry()
     assert (finish(handle), script.requests, spent(handle)) == ("1", 2, (100_000, 1000))
+
+
+RATES = {
+    "plan": {"usd": "0.001", "resets": "monthly", "per_key": True},
+    "gpt": {"tokens": 600, "period": "1h"},
+}
+
+
+@pytest.mark.parametrize("rate_key", ["user_prompt", lambda user_prompt, deps: user_prompt])
+def test_requests_wait_for_the_agents_limits(ask, belay_clock, rate_key) -> None:
+    script = Script([["create"]])
+    limits = {
+        "rate": ["gpt", "plan"],
+        "rate_key": rate_key,
+        "estimate": lambda messages: Cost(tokens=50 * len(messages)),
+    }
+    with override_belay(RATES=RATES):
+        handle = ask(script.agent(create, **limits))
+        assert (script.requests, rates.get_usage("plan", key="hi")) == (
+            1,
+            Cost(usd=Decimal("0.002"), tokens=500),
+        )
+        rates.put("plan", key="hi", usd=1)
+        drain()
+        assert script.requests == 1  # Three messages need more tokens than are left.
+        assert (finish(handle), script.requests) == ("1", 2)
+
+
+def test_limits_of_an_agent_are_checked() -> None:
+    with pytest.raises(ConfigurationError, match="unknown parameter 'tenant'"):
+        Script().agent(rate="plan", rate_key="tenant")
+    Script().agent(rate="plna")
+    assert any("'bot/model' has rate='plna'" in error.msg for error in check_belay())
+
+
+def test_unpriced_model_fails_a_cap_of_dollars(ask) -> None:
+    with override_belay(RATES=RATES), pytest.raises(JobFailed, match="cap 'plan' cannot be enforced"):
+        finish(ask(Script(model_name="local").agent(rate="plan", rate_key="user_prompt")))
 
 
 def test_unpriced_model_fails_a_shared_budget() -> None:

@@ -20,7 +20,7 @@ from docs.generate.api.source import find
 MODULES = {
     name: import_module(f"django_belay.{name}")
     for name in (
-        "approvals", "batches", "bulk", "client", "failures", "problems", "queues", "schedules", "steps", "streams",
+        "approvals", "batches", "bulk", "client", "failures", "problems", "queues", "rates", "schedules", "steps", "streams",
         "testing", "workflows",
     )
 }  # fmt: skip
