@@ -10,7 +10,7 @@ from django_belay.problems.code_versions import find_other_path
 from django_belay.problems.frozen_jobs import describe_give_up_on, describe_held_up, describe_versions
 from django_belay.queries.blocked_jobs import HeldUp, count_held_up, is_frozen_by_accident
 from django_belay.records import acceptance
-from django_belay.records.unfreezing import is_early_error, is_rerun_refused
+from django_belay.records.unfreezing import WAITED_AT_CAP, is_early_error, is_rerun_refused
 
 from .advice import Advice, Suggestion
 from .errors import get_last_error
@@ -49,6 +49,8 @@ def advise_mismatched(facts: JobFacts, style: Style) -> Advice:
             )
             sentences.append(text)
         sentences.append(describe_give_up_on(difference))
+    elif difference.startswith(WAITED_AT_CAP):
+        suggestions = [Suggestion("unfreeze", job, condition="Once you have checked with the service")]
     elif (other := find_other_path(facts.jobs, job)) and other.has_same_input:
         suggestions = [Suggestion("unfreeze", job, condition="Once the code follows both histories")]
         sentences += [describe_versions(other.job_id), _("Then unfreeze the job.")]

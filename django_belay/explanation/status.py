@@ -26,7 +26,7 @@ from django_belay.records.fork import failed_steps
 from django_belay.records.lines import holds_turn, is_successor
 from django_belay.records.reserved import CLEANUP, MESSAGE_SIGNAL, RETRY, STOPPED
 from django_belay.records.succession import get_replacing_id
-from django_belay.records.unfreezing import is_early_error
+from django_belay.records.unfreezing import WAITED_AT_CAP, is_early_error
 
 from .advice import Advice
 from .errors import MISMATCHES, count_throttled_attempts, get_last_error, has_error, is_backing_off
@@ -334,7 +334,10 @@ class StatusSummary:
             yield _("Frozen instead of failed, because it has work to undo.")
             return
         if is_mismatched(self.job):
-            if is_early_error(str(get_last_error(self.job).get(DIFFERENCE))):
+            difference = str(get_last_error(self.job).get(DIFFERENCE))
+            if difference.startswith(WAITED_AT_CAP):
+                yield _("A call has had no result for over a day, so repeating it must be confirmed.")
+            elif is_early_error(difference):
                 yield _("Frozen because it raised an error before its recorded calls.")
             else:
                 yield _("Frozen because its code doesn't match its step history.")

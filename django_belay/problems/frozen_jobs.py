@@ -23,7 +23,7 @@ from django_belay.queries.blocked_jobs import HeldUp, SerialHold, count_held_up
 from django_belay.queries.last_error import LastError
 from django_belay.records.legacy import NEEDS_REVIEW
 from django_belay.records.reserved import GAP
-from django_belay.records.unfreezing import CHILD_ACCIDENT, is_early_error
+from django_belay.records.unfreezing import CHILD_ACCIDENT, WAITED_AT_CAP, is_early_error
 from django_belay.utils.printable import printable
 from django_belay.utils.shell import format_option
 
@@ -133,6 +133,13 @@ def describe_group(group: MismatchGroup) -> Problem:
         summary = ngettext(
             "%(count)s %(kind)s job is frozen because a restore of the journal left its step history incomplete.",
             "%(count)s %(kind)s jobs are frozen because a restore of the journal left their step history incomplete.",
+            group.count,
+        )
+        advice = open_each
+    elif group.difference.startswith(WAITED_AT_CAP):
+        summary = ngettext(
+            "%(count)s %(kind)s job is frozen because it has an unconfirmed call.",
+            "%(count)s %(kind)s jobs are frozen because they have unconfirmed calls.",
             group.count,
         )
         advice = open_each

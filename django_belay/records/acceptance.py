@@ -11,7 +11,7 @@ from typing import Any, Final
 from django_belay.contract.outcome import DIFFERENCE, hash_difference
 from django_belay.records.legacy import has_needed_review
 from django_belay.records.reserved import ACCEPTED
-from django_belay.records.unfreezing import get_handler_step, has_mismatch
+from django_belay.records.unfreezing import WAITED_AT_CAP, get_handler_step, has_mismatch
 
 #: A job would repeat a finished call after a difference that starts with the first text or ends with the second.
 #: Frozen jobs have these texts in their errors, so never reword them.
@@ -34,6 +34,7 @@ def name_record(difference: str) -> str:
 def find_divergence(job: Any) -> str | None:
     """Return the difference of the divergence that has frozen a row or a model instance, if one has."""
     is_frozen = job.state == "paused" and has_mismatch(job) and job.errors[-1].get("type") == _ERROR_TYPE
+    is_frozen = is_frozen and not str(job.errors[-1][DIFFERENCE]).startswith(WAITED_AT_CAP)
     return str(job.errors[-1][DIFFERENCE]) if is_frozen else None
 
 

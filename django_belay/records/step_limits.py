@@ -238,7 +238,7 @@ class Refusal:
     def is_held(self, limit: StepLimit) -> bool:
         """Return whether a call must wait for other calls to end, which they can do at any time."""
         return any(
-            not quota.period_s and not self._is_spent(quota) and self._count_missing(quota, 1, 0) > 0
+            not quota.period_s and not self.is_spent(quota) and self._count_missing(quota, 1, 0) > 0
             for quota in limit.quotas
         )
 
@@ -253,7 +253,7 @@ class Refusal:
             if self._count_missing(quota, units, amount) <= 0:
                 continue
             if quota.is_cap:
-                times.append(quota.get_period_end(now) if self._is_spent(quota) else now + RENEWAL)
+                times.append(quota.get_period_end(now) if self.is_spent(quota) else now + RENEWAL)
                 continue
             cycles, position = divmod(self._count_needed(quota, units, amount) - 1, quota.allowed)
             free, free_at = quota.allowed - self.get_used(quota), start if quota.period_s else now + RENEWAL
@@ -265,7 +265,7 @@ class Refusal:
             times.append(max(start, free_at) + cycles * limit.get_cycle(quota))
         return max(times)
 
-    def _is_spent(self, quota: Quota) -> bool:
+    def is_spent(self, quota: Quota) -> bool:
         return quota.is_cap and self.spent >= self.get_allowed(quota)
 
     def _count_needed(self, quota: Quota, units: int, amount: int) -> int:

@@ -29,6 +29,8 @@ from django_belay.records.reserved import FORCED, UNFROZEN, UNFROZEN_AT_KEY
 
 #: The start of the ``DIFFERENCE`` of a job that a child job's accident has frozen.
 CHILD_ACCIDENT: Final = "A child job failed with"
+#: The start of the ``DIFFERENCE`` of a job that was frozen before it could repeat a call with an old key.
+WAITED_AT_CAP: Final = "It has waited at a cap for over a day"
 
 
 def get_unfrozen_ms(meta: JSON) -> int:

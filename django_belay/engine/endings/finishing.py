@@ -42,7 +42,7 @@ from django_belay.inputs import encode_new_result
 from django_belay.records.encrypted_data import encrypt_result
 from django_belay.records.lines import holds_turn
 from django_belay.records.messages import CONTINUED, Continuation
-from django_belay.records.unfreezing import is_early_error
+from django_belay.records.unfreezing import WAITED_AT_CAP, is_early_error
 from django_belay.storage.base import Ack
 from django_belay.utils.masking import clean_text
 
@@ -65,6 +65,10 @@ _HANDLER_MESSAGE = (
 _EARLY_ERROR_MESSAGE = (
     "Job %s (%s) is frozen, because it raised an error before its recorded calls. %s "
     "Fix the cause, and then run: belay_jobs unfreeze --auto-frozen"
+)
+_UNCONFIRMED_MESSAGE = (
+    "Job %s (%s) is frozen, because it has an unconfirmed call. %s "
+    "Check with the service, and then unfreeze the job with --confirm."
 )
 _MISMATCH_MESSAGE = (
     "Job %s (%s) is frozen, because its code doesn't match its step history. %s "
@@ -294,6 +298,8 @@ def _log_outcome(
         message = _ACCIDENT_MESSAGE if ACCIDENT in outcome.error else _MISMATCH_MESSAGE
         if HANDLER_STEP in outcome.error:
             message = _HANDLER_MESSAGE
+        elif str(outcome.error[DIFFERENCE]).startswith(WAITED_AT_CAP):
+            message = _UNCONFIRMED_MESSAGE
         elif is_early_error(str(outcome.error[DIFFERENCE])):
             message = _EARLY_ERROR_MESSAGE
         elif ACCIDENT in outcome.error and holds_turn(job.meta):

@@ -74,14 +74,20 @@ def wake_all(services: Services, skipped: Collection[str]) -> datetime | None:
 
 
 def has_waiters(services: Services, queues: Collection[str]) -> bool:
-    """Return whether a line has a job of these queues that it has yet to wake."""
+    """Return whether a line has a job of these queues that it has yet to wake. A spent cap's line doesn't count."""
+
+    def is_spent(limit: StepLimit) -> bool:
+        cap = limit.cap
+        return cap is not None and services.storage.read_step_limit(limit, now=services.clock.now()).is_spent(
+            cap
+        )
 
     def is_at_front(limit: StepLimit) -> bool:
         prefixes = {get_queue_prefix(limit.key_hash, queue) for queue in queues}
         front = map(WaiterName.parse, services.storage.list_first_waiters(limit))
         return any(name.queue in prefixes for name in front)
 
-    limits = _list_limits(services, None)
+    limits = [limit for limit in _list_limits(services, None) if not is_spent(limit)]
     if any(map(is_at_front, limits)):
         return True
     for limit in limits:  # Jobs may have joined or been cancelled since the last search.

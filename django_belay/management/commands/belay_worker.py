@@ -85,7 +85,7 @@ class Command(arguments.ParsingCommand):
             "--until-empty",
             action="store_true",
             help="Exit when no jobs are due, running, or waiting for a retry or a step's rate limit, even after "
-            "a final sweep and a check of the schedules. Scheduled jobs, other waits, backoffs beyond a step's "
+            "a final sweep and a check of the schedules. Scheduled jobs, spent caps, other waits, backoffs beyond a step's "
             "wait_in_place and paused queues do not keep the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")

@@ -17,7 +17,7 @@ from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.waker import wake_due
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import RetryAfter
-from django_belay.records.quotas import Quota
+from django_belay.records.quotas import LimitKey, Quota
 from django_belay.storage.base import JobFilter
 from tests.behaviour.engine.scheduler_helpers import entry, make_scheduler
 from tests.behaviour.engine.sweeper_helpers import StorageProxy, close
@@ -102,6 +102,15 @@ def test_job_that_was_parked_by_a_limit_counts_as_work(store, clock, cause):
     wake_due(bench.services)
     assert bench.run().state == "ready"
     assert exits(bench)
+
+
+def test_job_at_a_spent_cap_does_not_count_as_work(store, clock):
+    cap = Quota(unit="tokens", allowed=0, resets="daily", timezone="UTC")
+    bench = Workbench(StorageProxy(store, clock), clock, rates={"plan": (cap,)})
+    assert bench.run_once(lambda: step(name="ask", rate="plan")(lambda: None)()).state == "ready"
+    assert exits(bench)
+    store.put_cap(LimitKey("plan"), usd_micros=None, tokens=1, now=clock.now())
+    assert not exits(bench)
 
 
 def test_all_compensations_are_enqueued(bench, monkeypatch):

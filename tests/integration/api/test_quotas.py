@@ -1,19 +1,24 @@
 """Quotas of tokens and running calls, caps, and steps that have several limits."""
 
 import asyncio
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from io import StringIO
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
+from django.core.management import call_command
 from django.db import transaction
 
 from django_belay import Cost, conf, current_context, current_step, job, rates, step
 from django_belay.exceptions import ConfigurationError, InvalidInput, ReplayDiverged, RetryAfter
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.problems import find_problems
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, done
@@ -257,6 +262,11 @@ def test_call_that_read_its_key_freezes_after_a_day_at_a_cap(clock, is_nested, h
         with pytest.raises(ReplayDiverged, match="unconfirmed"):
             drain()
         assert (len(done), handle.refresh().state) == (1, "paused")
+        wait_for_index()
+        assert any("has an unconfirmed call" in problem.text for problem in find_problems())
+        call_command("belay_jobs", "show", str(handle.id), stdout=(page := StringIO()))
+        assert "repeating it must be confirmed" in page.getvalue()
+        assert not re.search("match its step|accept", page.getvalue())
         assert handle.unfreeze().code == "unconfirmed"
         assert handle.unfreeze(confirm=True).done
     assert drain().counts == {"succeeded": 1}

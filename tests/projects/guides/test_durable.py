@@ -351,6 +351,10 @@ def test_budgets(guide):
         @job
         def delegate(ctx):
             return ctx.call(research, "url")
+
+        @job
+        def transcribe_twice():
+            return [transcribe_for(7, url) for url in "ab"]
     """
     guide.open("budgets.md", files={"shop/ai.py": ai}, jobs=jobs)
     guide.run_next()
@@ -369,6 +373,12 @@ def test_budgets(guide):
     )
     assert get_result(guide) == get_result(guide, f"get_job({job_id})") == "summary"
     assert guide.notes() == ["transcribe", "complete"] * 3
+
+    guide.execute("from django_belay import rates; rates.put('plan', key=7, usd='0.10')")
+    guide.execute("handle = transcribe_twice.enqueue()")
+    guide.until(lambda: guide("rates.get_usage('plan', key=7).usd_micros") == 400_000)
+    guide.run_next()
+    assert get_result(guide) == ["text", "text"]
 
 
 def test_changing_code(guide):

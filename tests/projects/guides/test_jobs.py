@@ -283,14 +283,16 @@ def test_queues(guide):
 
 def test_rate_limits(guide):
     ai = """
-        from types import SimpleNamespace
-
-        def llm(text):
-            return SimpleNamespace(text="Short.", tokens=120)
+        def complete(prompt):
+            return {"text": "Short.", "tokens": 120}
     """
     jobs = """
         @job
         def call(shop: str = ""): ...
+
+        @job
+        def digest():
+            return summarize("Long.")["text"]
 
         @job
         def fetch_shops():
@@ -315,11 +317,13 @@ def test_rate_limits(guide):
         call.using(queue="sync").enqueue_many([{"shop": "north"}] * 41 + [{"shop": "south"}])
     """)
     guide.project.start_worker()
-    assert guide("summarize.enqueue('Long.').result(60)") == "Short."
+    assert guide("digest.enqueue().result(60)") == "Short."
     guide.execute("push_contacts.enqueue([1, 2]).result(60); fetch_shops.enqueue().result(50)")
     assert guide.notes() == ["put 1", "put 2", "put 2"]
     usage = "SELECT sum(count) FROM belay_rate WHERE bucket = %s"
-    assert guide.project.sql(usage, "resource:llm_tokens") == [(120,)]
+    assert guide.project.sql(
+        "SELECT sum(count) FROM belay_rate WHERE strpos(bucket, 'step-tokens:gpt') > 0"
+    ) == [(120,)]
 
     def list_starts(queue, shop=None):
         rows = guide.project.sql("SELECT started_at, input->>'shop' FROM belay_jobs WHERE queue = %s", queue)

@@ -14,6 +14,7 @@ from django_belay.records.quotas import Quota
 from django_belay.records.reserved import RETRY, THROTTLED, UNCONFIRMED
 from django_belay.records.slices import from_ms, to_ms
 from django_belay.records.step_history import read_value
+from django_belay.records.unfreezing import WAITED_AT_CAP
 
 
 def check_wait_at_cap(job_run: DurableRun, call: str) -> None:
@@ -28,12 +29,12 @@ def check_wait_at_cap(job_run: DurableRun, call: str) -> None:
         and call in list_old_calls(list(steps.history.steps.values()), now)
     ):
         steps.record(f"{UNCONFIRMED}{call}:{to_ms(now)}", to_ms(now))
-        problem = f"has waited at a cap for over a day since step {call!r} read its idempotency key."
+        problem = f"{WAITED_AT_CAP} since step {call!r} read its idempotency key."
         error = ReplayDiverged(
-            f"Job {job.id} {problem} The call is unconfirmed: it has no result, and a service that has forgotten the "
+            f"Job {job.id} has an unconfirmed call. {problem} A service that has forgotten the "
             "key would repeat its effect. Check with the service, and then unfreeze the job with confirm, or cancel it."
         )
-        raise job_run.calls.mismatch(error, f"It {problem}")
+        raise job_run.calls.mismatch(error, problem)
 
 
 def _find_wait(job_run: DurableRun, call: str) -> datetime | None:

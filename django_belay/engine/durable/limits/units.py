@@ -146,7 +146,7 @@ class Units:
     def _list_slices(self, unit: str, at: datetime) -> list[tuple[str, int]]:
         return [row for limit in self._asked for row in limit.list_slices(unit, at)]
 
-    def note_cost(self, cost: CostOption, value: Any) -> Cost | None:
+    def note_cost(self, cost: CostOption, value: Any) -> Any:
         """Return the cost of a result, which replaces the estimate."""
         price = cost(value) if callable(cost) else cost
         if isinstance(price, Cost):

@@ -8,3 +8,4 @@ SELECT c.name, c.period, c.key_hash, c.key, c.schema_name, %(usd_micros)s::bigin
  ORDER BY c.name
 ON CONFLICT (name, period, key_hash) DO UPDATE
    SET usd_micros = u.usd_micros + excluded.usd_micros, tokens = u.tokens + excluded.tokens
+RETURNING u.name
