@@ -5,11 +5,17 @@ Importing this package touches neither models nor the database.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 from django_belay._version import __version__
 from django_belay.contract.money import Budget, Cost
 from django_belay.registry import Chunk, Debounce, Isolation, Serial, Shared, Unique
+
+if sys.version_info >= (3, 15) and sys.get_lazy_imports() == "all":  # Then the imports above are lazy too.
+    from django_belay._compat import lazy_imports as _lazy_imports
+
+    _lazy_imports.keep_own_imports_eager()
 
 if TYPE_CHECKING:
     from django_belay.batches import Batch

@@ -17,3 +17,18 @@ def find_target(value: Any) -> str | None:
 def is_lazy_submodule(module: types.ModuleType, name: str) -> bool:
     """Return whether reading a package's attribute would finish a statement such as ``lazy import shop.steps``."""
     return f"{module.__name__}.{name}" in getattr(sys, "lazy_modules", ())
+
+
+def keep_own_imports_eager() -> None:
+    """Exempt the import statements of this package from ``PYTHON_LAZY_IMPORTS=all``, and keep any other filter.
+
+    Some of them register checks, and others load the engine so that no job is interrupted while it imports it.
+    """
+    interpreter: Any = sys
+    previous = interpreter.get_lazy_imports_filter()
+
+    def is_lazy(importer: str | None, name: str, fromlist: tuple[str, ...] | None) -> bool:
+        is_own = (importer or "").partition(".")[0] == "django_belay"
+        return not is_own and (previous is None or bool(previous(importer, name, fromlist)))
+
+    interpreter.set_lazy_imports_filter(is_lazy)

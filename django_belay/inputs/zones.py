@@ -91,9 +91,9 @@ def _convert(value: Any, convert: _Convert) -> Any:
         is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "__match_args__")
         return cls(*items) if is_named_tuple else cls(items)
     if issubclass(cls, Mapping) and not is_dataclass(cls):  # The job gets it as a dictionary.
-        items = dict(value)
-        changed = _convert(items, convert)
-        return value if changed is items else changed
+        members = dict(value)
+        changed = _convert(members, convert)
+        return value if changed is members else changed
     return _convert_fields(value, convert) if is_model(cls) or is_dataclass(cls) else value
 
 

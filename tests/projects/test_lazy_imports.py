@@ -1,10 +1,13 @@
-"""Steps and undos that a job imports lazily work as they do with an ordinary import."""
+"""Jobs, steps and undos work with lazy imports as they do with ordinary ones."""
 
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
+
+from tests.prerequisites import ROOT
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
 
@@ -84,3 +87,84 @@ def test_new_worker_finds_the_undo_without_running_the_job(project):
     project.manage("belay_replay", "--unfinished")
     project.start_worker()
     project.until(lambda: project.notes() == ["charge", "refund"])
+
+
+EVERYDAY_JOBS = """
+from decimal import Decimal
+from xml.dom import minidom
+from django_belay import step
+
+@step
+def refund():
+    note("refund")
+
+@step(undo=refund)
+def charge() -> Decimal:
+    return Decimal("4.20")
+
+@job(isolation="process", max_attempts=1)
+def quote(ctx, amount: Decimal) -> Decimal:
+    ctx.sleep("pause", 0.01)
+    return 2 * amount
+
+@job(max_attempts=1)
+async def remind(ctx):
+    await ctx.sleep("pause", 0.01)
+    note("reminded")
+
+@job(max_attempts=1)
+def order(ctx):
+    note("xml.dom.minidom" in sys.modules)
+    total = ctx.call(quote, charge())
+    ctx.call(remind)
+    ctx.emit({"total": str(total)})
+    ctx.step("note", note, repr(total))
+    ctx.fail("declined")
+"""
+
+
+def test_jobs_work_if_all_imports_are_lazy(project):
+    project.environment["PYTHON_LAZY_IMPORTS"] = "all"
+    project.create(EVERYDAY_JOBS, migrate=False)
+    project.manage("migrate")
+    project.manage("shell", "-c", "from shop.jobs import order; order.enqueue()")
+    project.start_worker()
+    project.until(lambda: "refund" in project.notes())
+    # The project's own imports stay lazy.
+    assert [line for line in project.notes() if line != "False"] == ["reminded", "Decimal('8.40')", "refund"]
+
+
+LOADED = """
+import sys
+{before}
+from django_belay._api.boundary import running
+from django_belay.engine.caller.boundary import durable
+from xml.dom import minidom
+import tomllib
+running.RunningJob
+print(durable.timers.__name__, *(name in sys.modules for name in ("tomllib", "xml.dom.minidom")))
+print("django_belay.engine.durable.waits.races" in sys.modules)
+"""
+FILTER = 'sys.set_lazy_imports_filter(lambda importer, name, fromlist: name != "tomllib")'
+
+
+@pytest.mark.parametrize(
+    ("before", "is_loaded"),
+    [
+        ("", False),
+        (f"{FILTER}; __import__('django_belay')", True),
+        (f"__import__('django_belay'); {FILTER}", True),
+    ],
+    ids=["no filter", "earlier filter", "later filter"],
+)
+def test_engine_is_loaded_beforehand_whatever_the_filter(before, is_loaded):
+    command = [sys.executable, "-X", "lazy_imports=all", "-c", LOADED.format(before=before)]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert output.split() == ["django_belay.engine.durable.waits.timers", str(is_loaded), "False", "True"]
+
+
+def test_imports_that_only_have_an_effect_are_not_skipped():
+    code = "import sys; __import__('django_belay.storage.journal.rpc'); print(*sys.modules)"
+    command = [sys.executable, "-X", "lazy_imports=all", "-c", code]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert "django_belay.storage.journal.files" in output.split()
