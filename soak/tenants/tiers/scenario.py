@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from django_belay import JobHandle, client, rates
+from django_belay import client, get_job, rates
 from soak.tenants.records import Options, Request, read
 from soak.tenants.site import TIMEOUT_S, kill_worker
 from soak.tenants.tiers import jobs
@@ -18,16 +18,18 @@ from soak.tenants.tiers.provider import PHASES, PRICE, WEIGHTS, Provider, get_ti
 from soak.workers import WorkerPool
 
 #: The unfinished jobs that each tier keeps. The lightest has the jobs with the most calls.
-BACKLOGS = {"free": 12, "pro": 20, "enterprise": 45}
+BACKLOGS = {"free": 8, "pro": 24, "enterprise": 70}
 CALLS = {"free": (3, MAX_CALLS), "pro": (1, 3), "enterprise": (1, 2)}
-TICK_S = 1.0
+BATCH = 6
+TICK_S = 2.0
 WARM_UP_S = 10
 
 
 class Scenario:
     def __init__(self, options: Options, provider: Provider, workers: WorkerPool, directory: Path) -> None:
         self._options, self._provider, self._workers, self._directory = options, provider, workers, directory
-        self._jobs: list[JobHandle] = []
+        self._ids: list[int] = []
+        self._functions = itertools.cycle([jobs.research, jobs.aresearch])
         self._questions = itertools.count()
         self._tenants = {
             tier: itertools.cycle([tenant for tenant in range(options.tenants) if get_tier(tenant) == tier])
@@ -38,8 +40,7 @@ class Scenario:
         options, phases, raised_at = self._options, {}, math.inf
         self._put_caps(0)
         for tenant in list_capped_tenants(options):
-            for _ in range(int(CAPS[-1] / PRICE)):
-                self._add(tenant)
+            self._add(get_tier(tenant), [tenant] * int(CAPS[-1] / PRICE))
         self._wait(WARM_UP_S, self._fill_backlogs)
         for self._provider.phase.value, phase in enumerate(PHASES):
             print(f"The tightest quota: {phase.quota}", flush=True)
@@ -71,20 +72,21 @@ class Scenario:
         return Counter(job.queue for job in found if job.input["tenant"] < self._options.tenants)
 
     def _fill_backlogs(self) -> None:
-        for tier in (Counter(BACKLOGS) - self._count_unfinished()).elements():
-            self._add(next(self._tenants[tier]))
+        """Add whole batches, since the driver can't keep up with the workers if it enqueues one job at a time."""
+        for tier, missing in (Counter(BACKLOGS) - self._count_unfinished()).items():
+            self._add(tier, list(itertools.islice(self._tenants[tier], missing + BATCH)))
 
-    def _add(self, tenant: int) -> None:
-        tier, number = get_tier(tenant), len(self._jobs)
-        questions = list(itertools.islice(self._questions, CALLS[tier][number // 2 % 2]))
-        research = jobs.aresearch if number % 2 else jobs.research
-        self._jobs.append(research.using(queue=tier).enqueue(tenant, questions))
+    def _add(self, tier: str, tenants: list[int]) -> None:
+        inputs = [
+            {"tenant": tenant, "questions": list(itertools.islice(self._questions, calls))}
+            for tenant, calls in zip(tenants, itertools.cycle(CALLS[tier]))
+        ]
+        self._ids += next(self._functions).using(queue=tier).enqueue_many(inputs).ids
 
     def _observe(self, phases: dict[str, tuple[float, float]], raised_at: float) -> Observations:
         recorded: dict[int, Spend] = {}
         states = Counter[str]()
-        for handle in self._jobs:
-            handle.refresh()
+        for handle in map(get_job, self._ids):
             tenant, steps = handle.job.input["tenant"], handle.steps()
             usd_micros, tokens = recorded.get(tenant, (0, 0))
             recorded[tenant] = Spend(
