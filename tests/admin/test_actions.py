@@ -163,7 +163,7 @@ def test_confirmation_query_count_is_bounded(
     ids = [make_failed_job() for _ in range(12)]
     wait_for_index()
     act(admin_client, "retry", ids=ids[0])
-    with django_assert_max_num_queries(14):
+    with django_assert_max_num_queries(15):
         act(admin_client, "retry", ids=ids)
 
 

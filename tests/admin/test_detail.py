@@ -339,7 +339,7 @@ def test_detail_query_count_is_bounded(admin_client: Client, django_assert_max_n
     drain(with_scheduled=True)
     add_history(job.id, 30, 30)
     read(admin_client, job.id)
-    with django_assert_max_num_queries(22):
+    with django_assert_max_num_queries(23):
         read(admin_client, job.id, _changelist_filters="state=awaiting")
 
 

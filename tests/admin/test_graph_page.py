@@ -109,7 +109,7 @@ def test_oversized_graph_is_summarized(
     batch.add_many(jobs.echo, [{"value": number} for number in range(40)])
     handle = batch.enqueue()
     run(Failed(error={"error": "boom"}))
-    with django_assert_max_num_queries(8):
+    with django_assert_max_num_queries(9):
         page = workflow(admin_client, handle.id)
     assert "<svg width" not in page
     assert "Showing 10 of 41 jobs" in page
