@@ -361,6 +361,12 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
             hint="Set on_failure to a registered job or its kind.",
             id="belay.E016",
         )
+    if options.retry_for and config.journal and config.journal.profile == "strict":
+        yield checks.Error(
+            f'Job {kind!r} has retry_for, but the "strict" profile cannot add attempts to a job.',
+            hint="Use max_attempts instead.",
+            id="belay.E070",
+        )
     if definition.is_async and options.is_isolated:
         yield checks.Error(
             f'Async job {kind!r} cannot use isolation="process".',

@@ -241,6 +241,13 @@ def test_journal_options_are_checked_without_opening_it(
 
 
 @pytest.mark.usefixtures("empty_registry")
+def test_strict_profile_refuses_retry_for(tmp_path: Path) -> None:
+    job(kind="patient", retry_for="1h")(lambda: None)
+    assert "belay.E070" not in check_journal(tmp_path)
+    assert "'patient'" in str(check_journal(tmp_path, profile="strict")["belay.E070"].msg)
+
+
+@pytest.mark.usefixtures("empty_registry")
 def test_password_is_masked_in_a_url_used_as_an_alias(tmp_path: Path) -> None:
     url = "postgresql://shop:hunter2@db/shop"
     for message in (

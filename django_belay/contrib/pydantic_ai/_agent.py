@@ -16,7 +16,7 @@ from django_belay._api.options import merge_options
 from django_belay._api.rate_options import RateKey
 from django_belay.contrib.pydantic_ai._costs import Price
 from django_belay.contrib.pydantic_ai._limits import RequestLimits
-from django_belay.contrib.pydantic_ai._models import ModelSteps
+from django_belay.contrib.pydantic_ai._models import MAX_ATTEMPTS, ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
@@ -43,7 +43,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         ignore_args: The arguments of a run that may differ when the job resumes. Otherwise, a different
             ``user_prompt`` or ``deps`` raises ``StepMismatch``.
         emit_text: Whether to emit the model's text as job events while it is being generated.
-        max_attempts: The number of attempts of a request that fails with HTTP status 429 or 5xx. Defaults to 10.
+        max_attempts: The number of attempts of a request that fails with HTTP status 429 or 5xx.
         retry_for: In place of ``max_attempts``, how long such a request is retried after its first failure. This also
             retries connection errors.
         rate: The limits in ``BELAY["RATES"]`` that each model request waits for, as for ``@step``.
@@ -60,7 +60,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         approval_timeout: Duration | None = None,
         ignore_args: Collection[Literal["user_prompt", "deps"]] = (),
         emit_text: bool = False,
-        max_attempts: int | None = None,
+        max_attempts: int = MAX_ATTEMPTS,
         retry_for: Duration | None = None,
         rate: str | Sequence[str] | None = None,
         rate_key: RateKey = None,
@@ -68,7 +68,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
     ) -> None:
         given = {"max_attempts": max_attempts, "retry_for": retry_for}
         retries = merge_options(JobOptions(), given, where="DurableAgent", allowed=given)
-        if retries.max_attempts and retries.retry_for:
+        if retries.retry_for and max_attempts != MAX_ATTEMPTS:
             raise ConfigurationError(
                 "DurableAgent: retry_for replaces max_attempts, so set only one of them."
             )

@@ -104,6 +104,7 @@ HIDDEN = (
     "*Context.__init__", "*Handle.__init__", "Compensation.__init__", "Deferred.__init__",
     "EnqueueReport.__init__", "JobFunction.__init__", "Receipt.__init__",
     "BelayRouter.*", "BelayTestMixin.run", "BelayTestMixin.setUpClass", "ChunkContext.endings*", "ChunkContext.refund",
+    "ChunkContext.forget_outcomes",
     "Controlled.blocked", "Controlled.missing", "Controlled.not_updated", "Controlled.refused", "Deferred.replace",
     "Deferred.run", "Deferred.until_commit", "DurableAgent.[!_]*", "JobIdFilter.*",
 )  # fmt: skip
