@@ -352,7 +352,7 @@ def test_budgets(guide):
         def delegate(ctx):
             return ctx.call(research, "url")
 
-        @job
+        @job(isolation="process")
         def transcribe_twice():
             return [transcribe_for(7, url) for url in "ab"]
     """

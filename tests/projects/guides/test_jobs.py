@@ -290,7 +290,7 @@ def test_rate_limits(guide):
         @job
         def call(shop: str = ""): ...
 
-        @job
+        @job(isolation="process")
         def digest():
             return summarize("Long.")["text"]
 
