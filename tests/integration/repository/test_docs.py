@@ -55,11 +55,16 @@ def _table_keys(first: str, after: str) -> list[str]:
             conf.PostgresOptions.__slots__,
         ),
         ("Options of the journal storage", "Options of a queue", conf.JournalOptions.__slots__),
-        ("Options of a job", "Alerts", public_api.JOB_OPTIONS),
     ],
 )
 def test_settings_page_lists_every_key(first: str, after: str, keys: Iterable[str]) -> None:
     assert sorted(_table_keys(first, after)) == sorted(keys)
+
+
+def test_api_reference_describes_every_job_option() -> None:
+    text = (DOCS / "reference" / "api" / "jobs.md").read_text(encoding="utf-8")
+    section = text[text.index("The options are:") : text.index("Raises:")]
+    assert sorted(re.findall(r"^- `(\w+)`:", section, flags=re.M)) == sorted(public_api.JOB_OPTIONS)
 
 
 def test_relative_links_resolve() -> None:
