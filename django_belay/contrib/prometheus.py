@@ -200,7 +200,7 @@ def _rate_metrics(rates: Iterable[RateUsage], now: datetime) -> Iterator[Metric]
         for quota, units in usage.used.items():
             names = (usage.name, quota.unit, str(quota.period_s or quota.resets))
             used.add_metric(names, float(to_units(quota, units)))
-            allowed.add_metric(names, float(to_units(quota, usage.get_allowed(quota))))
+            allowed.add_metric(names, float(to_units(quota, quota.allowed)))
         pause.add_metric((usage.name,), ((usage.paused_until or now) - now).total_seconds())
         waiting.add_metric((usage.name,), usage.waiting)
         backlog.add_metric((usage.name,), usage.backlog.total_seconds())

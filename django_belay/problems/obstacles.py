@@ -83,18 +83,16 @@ def describe_step_limit(job_id: int, now: datetime, *, keys: int = 1, with_keys:
         return text % {**values, "duration": format_duration(from_ms(state.paused_until) - now)}
     if quota is None:
         return ""
-    if quota.is_cap and state.spent >= state.get_allowed(quota):
-        return describe_spent_cap(quota, state.get_allowed(quota), now, **values)
-    return _("The quota of %(quota)s is in use%(keys)s.") % {
-        **values,
-        "quota": describe_quota(quota, state.get_allowed(quota)),
-    }
+    if state.is_spent(quota):
+        return describe_spent_cap(quota.for_key(state.own_cap), now, **values)
+    text = _("The quota of %(quota)s is in use%(keys)s.")
+    return text % {**values, "quota": describe_quota(quota.for_key(state.own_cap))}
 
 
-def describe_spent_cap(cap: Quota, allowed: int, now: datetime, keys: str = "") -> str:
+def describe_spent_cap(cap: Quota, now: datetime, keys: str = "") -> str:
     text = _("The cap of %(quota)s is spent%(keys)s, until %(at)s UTC unless it is raised.")
     at = f"{cap.get_period_end(now).astimezone(UTC):%Y-%m-%d %H:%M}"
-    return text % {"quota": describe_quota(cap, allowed), "keys": keys, "at": at}
+    return text % {"quota": describe_quota(cap), "keys": keys, "at": at}
 
 
 def _list_sentences(queue: QueueMetrics, now: datetime, with_keys: bool) -> Iterator[str]:

@@ -47,11 +47,14 @@ def _count_slices(slices: Slices, key: str | None) -> int:
     unsliced = slices.count_unsliced(_read_counts)
     if key is not None:
         return unsliced + slices.count_sliced(_read_counts, key)
-    rows = _windows().filter(
-        bucket__startswith=slices.slice_prefix, window_start__range=slices.slice_range, count__gt=0
-    )
+    return unsliced + count_busiest_key(slices.slice_prefix, slices.slice_range)
+
+
+def count_busiest_key(slice_prefix: str, slice_range: tuple[int, int]) -> int:
+    """Return the most units that one key has in a range of slices."""
+    rows = _windows().filter(bucket__startswith=slice_prefix, window_start__range=slice_range, count__gt=0)
     by_key = rows.values("bucket").annotate(units=Sum("count")).order_by("-units")
-    return unsliced + int(by_key.values_list("units", flat=True).first() or 0)
+    return int(by_key.values_list("units", flat=True).first() or 0)
 
 
 def _read_counts(bucket: str, first: int, last: int) -> dict[int, int]:

@@ -490,10 +490,9 @@ def _spent_caps(metrics: Metrics) -> Iterator[Problem]:
     """Report the caps without keys. It is normal for a key to reach its own."""
     for usage in metrics.step_rates:
         for cap, used in usage.used.items():
-            allowed = usage.get_allowed(cap)
-            if cap.is_cap and not cap.per_key and used >= allowed and usage.name in conf.get().rates:
+            if cap.is_cap and not cap.per_key and used >= cap.allowed and usage.name in conf.get().rates:
                 text = _("Rate limit %(name)s has reached its cap.") % {"name": _name(usage.name)}
-                message = f"{text} {describe_spent_cap(cap, allowed, metrics.now)}"
+                message = f"{text} {describe_spent_cap(cap, metrics.now)}"
                 link = Link(_("View usage"), "overview_cap", (usage.name,))
                 yield Problem(f"cap:{usage.name}", "warning", message, (link,))
 

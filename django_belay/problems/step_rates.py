@@ -21,6 +21,7 @@ from django_belay.db import storage_for_client
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow, Signal
 from django_belay.problems import legacy
+from django_belay.problems.rates import count_busiest_key
 from django_belay.records.quotas import Quota
 from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.slices import from_ms, hash_key, to_ms
@@ -50,8 +51,7 @@ class RateUsage:
     """The state of one limit. Keys are stored only as hashes.
 
     Attributes:
-        used: For each quota, the units that count against it. For a limit per key, those of the busiest key.
-        own_cap: The amount that replaces a cap's for that key, if any.
+        used: For each quota, the units that count against it. A limit per key has the quotas and units of its busiest key.
         waiting: The jobs that wait for the limit, in place or parked.
         backlog: The time until the limit has served one call of each parked job, for the key that needs longest.
         paused_keys: The number of keys that a ``RetryAfter`` is holding back. A limit without keys has one.
@@ -60,7 +60,6 @@ class RateUsage:
 
     name: str
     used: Mapping[Quota, int]
-    own_cap: int | None
     parked: Sequence[Parked]
     waiting: int
     backlog: timedelta
@@ -70,9 +69,6 @@ class RateUsage:
     @property
     def per_key(self) -> bool:
         return any(rate.per_key for rate in self.used)
-
-    def get_allowed(self, quota: Quota) -> int:
-        return quota.allowed if self.own_cap is None else self.own_cap
 
     def list_parked(self, queue: str) -> list[Parked]:
         """Return the parked jobs of a queue for each key, starting with the key that has the most."""
@@ -91,9 +87,9 @@ def format_units(quota: Quota, amount: int) -> str:
     return format_dollars(amount) if quota.unit == "usd" else format_number(amount)
 
 
-def describe_quota(quota: Quota, allowed: int) -> str:
+def describe_quota(quota: Quota) -> str:
     """Return a phrase such as "500 per 60 s", "14 running" or "$200.00 a month"."""
-    amount = format_units(quota, allowed)
+    amount = format_units(quota, quota.allowed)
     if quota.unit == "tokens":
         amount = _("%(amount)s tokens") % {"amount": amount}
     if quota.is_cap:
@@ -132,13 +128,11 @@ def _find_removed(names: Sequence[str]) -> dict[str, Sequence[Quota]]:
     return removed
 
 
-def _count_used(limit: StepLimit, quota: Quota, now: datetime) -> int:
+def _count_used(limit: StepLimit, quota: Quota, state: Refusal, now: datetime) -> int:
+    if not quota.period_s:
+        return state.spent if quota.is_cap else state.running
     slice_prefix, current_slice = limit.get_slice(quota, now)
-    slices = RateWindow.objects.using(stored_jobs().db).filter(
-        bucket__startswith=slice_prefix, window_start__range=(to_ms(now) + 1, current_slice), count__gt=0
-    )
-    by_key = slices.values("bucket").annotate(units=Sum("count")).order_by("-units")
-    return by_key.values_list("units", flat=True).first() or 0
+    return count_busiest_key(slice_prefix, (to_ms(now) + 1, current_slice))
 
 
 def _find_busiest_key(limit: StepLimit, now: datetime) -> str:
@@ -170,14 +164,7 @@ def _read_limit(name: str, rates: Sequence[Quota], now: datetime) -> RateUsage:
     if limit.has_holds:
         key_hash = _find_busiest_key(limit, now) if any(rate.per_key for rate in rates) else hash_key("")
         state = storage_for_client().storage.read_step_limit(replace(limit, key_hash=key_hash), now=now)
-    used = {
-        rate: _count_used(limit, rate, now)
-        if rate.period_s
-        else state.spent
-        if rate.is_cap
-        else state.running
-        for rate in rates
-    }
+    used = {rate.for_key(state.own_cap): _count_used(limit, rate, state, now) for rate in rates}
     parked, calls, amounts = _find_parked(name), Counter[str](), Counter[str]()
     for one in parked:
         calls[one.key] += one.jobs
@@ -186,7 +173,6 @@ def _read_limit(name: str, rates: Sequence[Quota], now: datetime) -> RateUsage:
     return RateUsage(
         name=name,
         used=used,
-        own_cap=state.own_cap,
         parked=parked,
         waiting=tickets.count() + calls.total(),
         backlog=max([now, *ends, *legacy.read_bookings(limit, now)]) - now,

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
-from typing import Final, Literal, cast
+from typing import Final, Literal, TypeAlias, cast
 from zoneinfo import ZoneInfo
 
 from django_belay.records.slices import hash_key
 
-type Unit = Literal["calls", "tokens", "running", "usd"]
+Unit: TypeAlias = Literal["calls", "tokens", "running", "usd"]
 
 RESETS: Final = ("daily", "monthly")
 #: The ``period`` of the row that has the amount which ``rates.put()`` gave a key.
@@ -26,7 +26,7 @@ class Quota:
     """
 
     allowed: int
-    unit: Literal["calls", "tokens", "running", "usd"] = "calls"
+    unit: Unit = "calls"
     period_s: int = 0
     resets: str = ""
     timezone: str = ""
@@ -50,6 +50,10 @@ class Quota:
     @property
     def is_cap(self) -> bool:
         return bool(self.resets)
+
+    def for_key(self, own_amount: int | None) -> Quota:
+        """Return the quota as it applies to a key, which ``rates.put()`` may have given its own amount."""
+        return self if own_amount is None else replace(self, allowed=own_amount)
 
     def get_period(self, at: date) -> str:
         """Return a cap's period at an aware time or on a local date, such as ``2030-01`` or ``2030-01-31``."""

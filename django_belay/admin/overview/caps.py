@@ -114,7 +114,7 @@ def page_view(model_admin: OverviewAdmin, request: HttpRequest, object_id: str) 
         request,
         "cap",
         gettext("Cap %(name)s") % {"name": sanitize(name)},
-        setting=describe_quota(cap, cap.allowed),
+        setting=describe_quota(cap),
         cap=cap,
         period=period,
         query=query,
@@ -137,7 +137,7 @@ def _get_row(cap: Quota, usage: CapUsage, url: str, *, is_current: bool) -> tupl
         gettext("Tokens"): format_number(usage.tokens),
     }
     if is_current:  # Earlier amounts are not stored.
-        allowed = cap.allowed if usage.allowed is None else usage.allowed
+        allowed = cap.for_key(usage.allowed).allowed
         cells[gettext("Amount")] = link(format_units(cap, allowed), url and f"{url}?edit={usage.key_hash}")
         if (usage.usd_micros if cap.unit == "usd" else usage.tokens) >= allowed:
             label = format_html("{} {}", label, tone_badge("wait", gettext("spent")))

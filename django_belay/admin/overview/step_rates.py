@@ -68,12 +68,12 @@ def get_rate_rows(
 
 def _render_use(usage: RateUsage, quota: Quota) -> str:
     text = _("Busiest key: %(used)s of %(quota)s") if quota.per_key else _("%(used)s of %(quota)s")
-    used, allowed = usage.used[quota], usage.get_allowed(quota)
+    used = usage.used[quota]
     return format_html(
         '<span class="belay-use"><meter value="{}" max="{}" aria-hidden="true"></meter> {}</span>',
         used,
-        allowed,
-        text % {"used": format_units(quota, used), "quota": describe_quota(quota, allowed)},
+        quota.allowed,
+        text % {"used": format_units(quota, used), "quota": describe_quota(quota)},
     )
 
 

@@ -64,8 +64,7 @@ def find_start(failure: Mapping[str, JSON], records: Iterable[Step]) -> datetime
     failed_at = datetime.fromisoformat(failure["at"])
     for record in records:
         is_progress = not is_reserved(record.name) or record.name.startswith((SLEEP, AWAIT, SPAWN, SNOOZED))
-        if is_progress and (
-            record.inserted_at is None or record.inserted_at > failed_at
-        ):  # None if it is new.
+        # A new record has no time yet.
+        if is_progress and (record.inserted_at is None or record.inserted_at > failed_at):
             return None
     return datetime.fromisoformat(failure[FAILING_SINCE])

@@ -77,10 +77,8 @@ def has_waiters(services: Services, queues: Collection[str]) -> bool:
     """Return whether a line has a job of these queues that it has yet to wake. A spent cap's line doesn't count."""
 
     def is_spent(limit: StepLimit) -> bool:
-        cap = limit.cap
-        return cap is not None and services.storage.read_step_limit(limit, now=services.clock.now()).is_spent(
-            cap
-        )
+        cap, now = limit.cap, services.clock.now()
+        return cap is not None and services.storage.read_step_limit(limit, now=now).is_spent(cap)
 
     def is_at_front(limit: StepLimit) -> bool:
         prefixes = {get_queue_prefix(limit.key_hash, queue) for queue in queues}

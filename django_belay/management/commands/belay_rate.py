@@ -20,7 +20,7 @@ from django_belay.problems.caps import list_usage, parse_period
 from django_belay.problems.step_rates import read_usage
 from django_belay.queries.last_error import LastError
 from django_belay.queries.retrying import current_errors
-from django_belay.records.quotas import CapUsage, Quota
+from django_belay.records.quotas import Quota
 
 
 class Command(output.PrintingCommand):
@@ -56,7 +56,7 @@ class Command(output.PrintingCommand):
                 "period": period,
                 "usd": format_amount(to_dollars(one.usd_micros)),
                 "tokens": one.tokens,
-                "allowed": _format_allowed(cap, one) if is_current else None,
+                "allowed": _format_allowed(cap.for_key(one.allowed)) if is_current else None,
             }
             for one in list_usage(options["name"], period)
             if options["key"] in (None, one.key)
@@ -95,9 +95,8 @@ class Command(output.PrintingCommand):
         return [job_id for job_id, rates in rows if name in json.loads(rates)]
 
 
-def _format_allowed(cap: Quota, usage: CapUsage) -> str | int:
-    allowed = cap.allowed if usage.allowed is None else usage.allowed
-    return format_amount(to_dollars(allowed)) if cap.unit == "usd" else allowed
+def _format_allowed(cap: Quota) -> str | int:
+    return format_amount(to_dollars(cap.allowed)) if cap.unit == "usd" else cap.allowed
 
 
 def _describe_delayed_jobs(job_ids: list[int]) -> str:

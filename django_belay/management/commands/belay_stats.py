@@ -162,7 +162,7 @@ def _describe_quota(usage: RateUsage, rate: Quota) -> dict[str, Any]:
     return {
         "name": usage.name,
         "used": to_units(rate, usage.used[rate]),
-        "allowed": to_units(rate, usage.get_allowed(rate)),
+        "allowed": to_units(rate, rate.allowed),
         "unit": rate.unit,
         "period": rate.period_s or rate.resets or None,
         "per_key": rate.per_key,

@@ -157,12 +157,9 @@ class Throttles:
             # The records of 1.2 have no "since". Its jobs start anew at the time that they booked.
             if is_open and "since" in record:
                 since, until = from_ms(record["since"]), from_ms(record["until"])
-                is_last = (
-                    record is last[record["call"]]
-                )  # Otherwise the call has since waited for another limit.
-                self.usage[record["booking"]] = Usage(
-                    Stage.RESUMED, since=since, until=until if is_last else None
-                )
+                usage = self.usage[record["booking"]] = Usage(Stage.RESUMED, since=since)
+                if record is last[record["call"]]:  # Otherwise the call has since waited for another limit.
+                    usage.until = until
 
     def join_lines(
         self,

@@ -2,7 +2,8 @@
 
 ``records.step_limits`` and ``records.step_lines`` describe the stored state, ``limit_usage`` that of a run, and
 ``units`` what a call takes. ``limit_choice`` has the rules for parking.
- For example, 1,000 imports start under a limit of 10 a second:
+
+For example, 1,000 imports start under a limit of 10 a second:
 
 1. The first ten calls find room, and cost one round trip each.
 2. The next ones leave a ticket and wait in place. Each later call takes a new ticket, so their jobs alternate.

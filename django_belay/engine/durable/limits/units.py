@@ -47,12 +47,8 @@ class Units:
     def __init__(
         self, job_run: DurableRun, throttles: Throttles, demand: Demand, call: str, parents: Sequence[str]
     ) -> None:
-        self._job_run, self._services, self._throttles, self._name = (
-            job_run,
-            job_run.services,
-            throttles,
-            call,
-        )
+        self._job_run, self._services = job_run, job_run.services
+        self._throttles, self._name = throttles, call
         job = job_run.run.job
         is_undo = job_run.calls.cleanup.is_requested or is_undoing(job)
         self.limits = [limit for limit in demand.keys if limit.cap and not is_undo]
