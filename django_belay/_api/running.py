@@ -81,7 +81,7 @@ def call_step(
             arguments = signature.bind(*args, **kwargs).arguments
     except TypeError:  # Another decorator may supply or consume arguments.
         arguments = {"*": args, **kwargs}
-    demand = get_demand(definition, job_run.services, arguments) if definition.rate else None
+    demand = get_demand(definition, job_run, arguments) if definition.rate else None
     try:
         fingerprints, objects = examine_arguments(job_run, arguments, ignored, django_values)
         invocation = definition.function, args, kwargs, ignored

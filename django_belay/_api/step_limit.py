@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -11,54 +11,52 @@ from django_belay._api.rate_options import get_step_quotas, select_arguments
 from django_belay._compat.sensitive_variables import is_marked
 from django_belay.contract.money import Cost
 from django_belay.engine.caller.step_definition import StepDefinition
+from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.limits.units import Demand
-from django_belay.engine.services import Services
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.quotas import LimitKey
 from django_belay.records.step_limits import StepLimit
 from django_belay.utils.masking import MASK, is_secret_name
 
 
-def get_demand(step: StepDefinition, services: Services, arguments: Mapping[str, Any]) -> Demand:
+def get_demand(step: StepDefinition, job_run: DurableRun, arguments: Mapping[str, Any]) -> Demand:
+    services, meta = job_run.services, job_run.run.job.meta
     entries, keys = get_step_quotas(step, services.options.rates), {}
-    value = "" if step.rate_key is None else _get_key(step, arguments)
+    text, is_secret = ("", False) if step.rate_key is None else _get_key(step, arguments, meta)
     for name, quotas in entries.items():
         schema = services.hooks.get_schema() if quotas[0].is_cap else None
-        key = LimitKey(name, value, schema or "") if quotas[0].per_key else LimitKey(name)
+        key = LimitKey(name, text, schema or "") if quotas[0].per_key else LimitKey(name)
         # Only the usage of a cap needs the key itself. Otherwise it is stored just to be shown.
-        is_hidden = quotas[0].per_key and not quotas[0].is_cap and _is_secret(step)
+        is_hidden = is_secret and not quotas[0].is_cap
         keys[StepLimit.from_rates(name, quotas, key.key_hash)] = LimitKey(name, MASK) if is_hidden else key
     return Demand(keys, partial(_get_estimate, step, arguments))
 
 
-def _is_secret(step: StepDefinition) -> bool:
-    key = step.rate_key
-    return isinstance(key, str) and (is_secret_name(key) or is_marked(step.function, key))
-
-
-def _get_key(step: StepDefinition, arguments: Mapping[str, Any]) -> str:
-    key = step.rate_key
-    value = _call(key, step, arguments) if callable(key) else _add_defaults(step, arguments).get(str(key))
+def _get_key(step: StepDefinition, arguments: Mapping[str, Any], meta: Mapping[str, Any]) -> tuple[str, bool]:
+    """Return the text of a call's key, and whether it may be a secret."""
+    key, values = step.rate_key, _add_defaults(step, arguments)
+    used = select_arguments(key, values) if callable(key) else {str(key): values.get(str(key))}
+    value = key(**used) if callable(key) else used[str(key)]
     if (text := format_key(value)) is None:
         raise ConfigurationError(
             f"The rate_key of step {step.name!r} must give {KEY_TYPES}, got {type(value).__name__}."
         )
-    return text
+    # A function can read a credential from anywhere, such as the settings or a client object.
+    is_unknown = callable(key) and isinstance(value, str) and value not in meta.values()
+    return text, is_unknown or any(is_secret_name(name) or is_marked(step.function, name) for name in used)
 
 
 def _get_estimate(step: StepDefinition, arguments: Mapping[str, Any]) -> Cost:
     if step.estimate is None:
         return step.cost if isinstance(step.cost, Cost) else Cost()
-    estimate = _call(step.estimate, step, arguments) if callable(step.estimate) else step.estimate
+    estimate: object = step.estimate
+    if callable(estimate):
+        estimate = estimate(**select_arguments(estimate, _add_defaults(step, arguments)))
     if not isinstance(estimate, Cost):
         raise ConfigurationError(
             f"The estimate of step {step.name!r} must return a Cost, got {type(estimate).__name__}."
         )
     return estimate
-
-
-def _call(function: Callable[..., object], step: StepDefinition, arguments: Mapping[str, Any]) -> object:
-    return function(**select_arguments(function, _add_defaults(step, arguments)))
 
 
 def _add_defaults(step: StepDefinition, arguments: Mapping[str, Any]) -> dict[str, Any]:

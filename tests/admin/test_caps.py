@@ -13,7 +13,7 @@ from django.urls import reverse
 from django.views.decorators.debug import sensitive_variables
 from prometheus_client import CollectorRegistry
 
-from django_belay import Cost, rates, step
+from django_belay import Cost, current_context, rates, step
 from django_belay.contrib.prometheus import BelayCollector
 from django_belay.exceptions import RetryAfter
 from django_belay.inspection.waiting import wait_for_index
@@ -99,19 +99,31 @@ def test_key_of_a_job_with_sensitive_arguments_is_masked(admin_client):
 
 
 @release
-@pytest.mark.parametrize("rate_key", ["api_key", "marked"])
-def test_secret_key_of_a_limit_is_neither_stored_nor_shown(admin_client, rate_key):
+@pytest.mark.parametrize(
+    ("rate_key", "shown"),
+    [
+        ("api_key", "***"),
+        ("marked", "***"),
+        (lambda api_key: api_key, "***"),
+        (lambda marked: len(marked), "***"),
+        (lambda: ACME, "***"),
+        (lambda: 7, "7"),
+        (lambda: current_context().job.meta["tenant"], "north"),
+    ],
+)
+def test_secret_key_of_a_limit_is_neither_stored_nor_shown(admin_client, rate_key, shown):
     @step(rate="shop", rate_key=rate_key)
     @sensitive_variables("marked")
     def ask(api_key, marked):
         pass
 
     with override_belay(RATES={"shop": {"allowed": 1, "period": "1h", "per_key": True}}):
-        research = deploy(lambda: ask(ACME, ACME))
+        research = deploy(lambda: ask(ACME, ACME)).using(meta={"tenant": "north"})
         _, waiting = research.enqueue(), research.enqueue()
         drain()
         wait_for_index(5)
-        assert "The quota of 1 per 3,600 s is in use for “***”." in read(admin_client, job_url(waiting.id))
+        page = read(admin_client, job_url(waiting.id))
+        assert f"The quota of 1 per 3,600 s is in use for “{shown}”." in page
     assert not [one for one in Step.objects.filter(job=waiting.id) if "Acme" in str(one.decoded_value)]
 
 
