@@ -15,8 +15,8 @@ MODELS = """
 """
 
 
-def create(project, jobs, **belay):
+def create(project, jobs, settings="", **belay):
     project.write("shop/models.py", MODELS)
-    project.create(jobs, SETTINGS, QUEUES={"default": 10, "chunks": 1}, **belay)
+    project.create(jobs, SETTINGS + settings, QUEUES={"default": 10, "chunks": 1}, **belay)
     project.sql("CREATE SCHEMA north; CREATE SCHEMA south")
     project.sql("INSERT INTO shop_customer (schema_name) VALUES ('north'), ('south')")
