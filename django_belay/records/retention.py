@@ -100,7 +100,8 @@ class RetentionPolicy:
     therefore use the same policy, or a restart would bring back jobs or remove others.
 
     Attributes:
-        keeps_problems: Whether a failed job that is neither dismissed nor expected outlives its period.
+        keeps_problems: Whether a failure that is neither dismissed nor expected outlives its period. That includes
+            a job that was retried until its deadline.
         kinds: The ``retention`` option of each kind that has one. See ``Registry.add_retention()``.
     """
 

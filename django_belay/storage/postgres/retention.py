@@ -117,11 +117,14 @@ class RetentionMixin(StoreMixin):
         now: datetime,
         limit: int = 500,
     ) -> Mapping[str, Sequence[int]]:
-        groups = self._list_groups("failed")
-        cutoffs = policy.find_cutoffs(groups, now)
-        if not any(
-            group.kind in cutoffs and oldest <= cutoffs[group.kind] for group, oldest in groups.items()
-        ):
+        cutoffs = {}
+        for state in Retry.states:
+            groups = self._list_groups(state)
+            by_kind = policy.find_cutoffs(groups, now)
+            for group, oldest in groups.items():
+                if group.kind in by_kind and oldest <= by_kind[group.kind]:
+                    cutoffs[f"{state} {group.kind}"] = by_kind[group.kind]
+        if not cutoffs:
             return {}
         params = {"kinds": list(cutoffs), "befores": list(cutoffs.values()), "before": max(cutoffs.values())}
         params |= {"task_kinds": list(task_kinds), "keep": keep, "limit": limit, "now": now}

@@ -5,11 +5,12 @@ from datetime import timedelta
 import pytest
 
 from django_belay.contract.actions import Dismiss, Retry
-from django_belay.contract.outcome import Cancelled, Failed
+from django_belay.contract.outcome import Cancelled, Failed, Retried
+from django_belay.engine import deadlines
 from django_belay.engine.options import DEFAULT_RETENTION
 from django_belay.records.cleanup import COMPENSATING
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import DISCARDED_SCOPE, MISSED_UNDOS_SCOPE
+from django_belay.records.reserved import DISCARDED_SCOPE, GAVE_UP_SCOPE, MISSED_UNDOS_SCOPE
 from django_belay.records.retention import RetentionPolicy
 from django_belay.storage.base import JobFilter, NewStep
 from tests.behaviour.operations import ack_job, add_running
@@ -43,6 +44,37 @@ def test_problem_is_kept_until_it_is_dismissed(store, clock):
     assert prune(store, clock) == [problem]
     dismiss(store, clock, problem)
     assert prune(store, clock) == []
+
+
+def add_overdue(store, clock, *, was_retrying=True, **columns):
+    job_id = add_finished(store, clock, Retried(ready_at=clock.now() + WEEK, error=FAILED.error), **columns)
+    store.control(deadlines.CANCEL, [job_id], now=clock.now())
+    store.put_marks(GAVE_UP_SCOPE, [job_id] * was_retrying, now=clock.now())
+    clock.advance(1)
+    return job_id
+
+
+def test_job_that_failed_until_its_deadline_is_kept_like_a_failure(store, clock):
+    member = add_finished(store, clock, CANCELLED, workflow_id="w", wf_name="a")
+    problem = add_overdue(store, clock, workflow_id="w", wf_name="b")
+    add_overdue(store, clock, was_retrying=False)
+    store.put_marks(
+        GAVE_UP_SCOPE, [add_finished(store, clock, CANCELLED)], now=clock.now()
+    )  # It was retried.
+    assert prune(store, clock) == [member, problem]
+    dismiss(store, clock, problem)
+    assert prune(store, clock) == []
+
+
+def test_jobs_that_failed_until_their_deadlines_share_the_bound(store, clock):
+    oldest, failed = add_overdue(store, clock), add_finished(store, clock, FAILED)
+    add_overdue(store, clock, was_retrying=False)
+    newest, other = add_overdue(store, clock), [add_overdue(store, clock, kind="other") for _ in range(2)]
+    clock.advance(WEEK)
+    recent = add_overdue(store, clock)
+    dismissed = store.dismiss_old_failures(DEFAULT_RETENTION, task_kinds=[], keep=1, now=clock.now())
+    assert dismissed == {"k": [oldest, failed], "other": other[:1]}
+    assert prune(store, clock) == [newest, other[1], recent]
 
 
 def test_period_that_the_project_sets_applies_to_problems(store, clock):

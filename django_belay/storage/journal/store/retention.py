@@ -40,7 +40,7 @@ from .inboxes import find_last_job
 from .indexes import RETRIABLE
 from .kept_keys import keep_keys
 from .memory import Memory
-from .old_failures import find_unresolved_kind
+from .old_failures import find_unresolved_kind, may_be_problem
 from .prune_cursor import PruneCursor
 from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
@@ -201,7 +201,7 @@ class _Problems:
     def has_member(self, workflow_id: str) -> bool:
         if workflow_id not in self._workflows:
             members = self._memory.finished.list_members(workflow_id) if self._are_kept else []
-            failed = (job_id for job_id, _, state in members if state == "failed")
+            failed = (job_id for job_id, _, state in members if may_be_problem(self._memory, job_id, state))
             self._workflows[workflow_id] = any(map(self.has_job, failed))
         return self._workflows[workflow_id]
 
@@ -225,7 +225,9 @@ class _Candidate:
         self._problems = problems
         # A job whose workflow ID was reused has been pruned before, and must not join the new workflow.
         self.is_problem = (
-            job.state == "failed" and workflow_id == job.workflow_id and problems.has_job(job.id)
+            may_be_problem(memory, job.id, job.state)
+            and workflow_id == job.workflow_id
+            and problems.has_job(job.id)
         )
         self._steps = memory.get_step_keys(job.id) if job.state in RETRIABLE and not self.is_problem else {}
         self.state = job.state

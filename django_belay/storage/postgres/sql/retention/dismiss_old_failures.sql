@@ -2,22 +2,26 @@
 -- unprepared
 -- Dismiss the expired failures of tasks, and those of each other kind beyond the newest "keep", which are counted in
 -- the kind's signal. Return the IDs by kind. Nothing is ranked until the tasks leave room in the batch.
--- "befores" has the cutoff of each of "kinds", and "before" is the latest of them.
-WITH chosen AS MATERIALIZED (
-  SELECT j.id FROM belay_jobs AS j
-   WHERE {is_unresolved} AND j.finished_at <= %(before)s::timestamptz AND j.kind = ANY(%(task_kinds)s::text[])
-     AND {is_before_cutoff}
+-- "befores" has the cutoff of each of "kinds", which is a state and a kind, and "before" is the latest of them.
+WITH expired AS NOT MATERIALIZED (
+  SELECT j.id, j.kind, j.finished_at FROM belay_jobs AS j
+   WHERE {is_unresolved} AND j.finished_at <= %(before)s::timestamptz AND {is_before_cutoff}
+  UNION ALL
+  SELECT j.id, j.kind, j.finished_at FROM belay_jobs AS j
+   WHERE j.id = ANY(ARRAY(SELECT g.name::bigint FROM belay_signals AS g
+                           WHERE g.scope = '$gave_up' AND g.name ~ '^[0-9]{1,18}$'))
+     AND ({is_before_cutoff} AND {has_given_up}) IS TRUE
+), chosen AS MATERIALIZED (
+  SELECT j.id FROM expired AS j WHERE j.kind = ANY(%(task_kinds)s::text[])
   UNION ALL
   SELECT ranked.id FROM (
     SELECT j.id, row_number() OVER (PARTITION BY j.kind ORDER BY j.finished_at DESC, j.id DESC) AS position
-      FROM belay_jobs AS j
-     WHERE {is_unresolved} AND j.finished_at <= %(before)s::timestamptz AND {is_before_cutoff}
-       AND j.kind <> ALL(%(task_kinds)s::text[]) AND NOT starts_with(j.kind, '$cleanup:')
+      FROM expired AS j WHERE j.kind <> ALL(%(task_kinds)s::text[]) AND NOT starts_with(j.kind, '$cleanup:')
   ) AS ranked WHERE ranked.position > %(keep)s::int
   LIMIT %(limit)s::int
 ), locked AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
-   WHERE j.id = ANY(ARRAY(TABLE chosen)) AND ({is_unresolved} AND {is_before_cutoff}) IS TRUE
+   WHERE j.id = ANY(ARRAY(TABLE chosen)) AND ({is_problem} AND {is_before_cutoff}) IS TRUE
    ORDER BY j.id FOR NO KEY UPDATE SKIP LOCKED
 ), dismissed AS (
   UPDATE belay_jobs AS j SET errors = {dismissed_errors} WHERE j.id = ANY(ARRAY(TABLE locked)) RETURNING j.id, j.kind

@@ -14,7 +14,7 @@ WITH page AS MATERIALIZED (
            SELECT e.state <> 'succeeded' FROM belay_jobs AS e
             WHERE e.id = substring(j.meta -> '$retention' ->> 'enqueuer' FROM '^[0-9]{1,18}$')::bigint
          ) END AS has_open_enqueuer,
-         %(keeps_problems)s::bool AND {is_unresolved} AS is_problem,
+         %(keeps_problems)s::bool AND {is_problem} AS is_problem,
          j.meta ?| '{$budget_shared,$budget_ancestors}' AS has_shared_budget,
          CASE WHEN {has_continued} AND {first_id} = j.id THEN (
            SELECT true FROM belay_jobs AS c
@@ -59,7 +59,7 @@ WITH page AS MATERIALIZED (
            LIMIT 1) AS is_retriable,
          CASE WHEN %(keeps_problems)s::bool AND %(state)s::text <> 'succeeded' THEN (
            SELECT true FROM belay_jobs AS j
-            WHERE j.workflow_id = w.workflow_id AND j.state IN ('failed', 'cancelled') AND {is_unresolved} IS TRUE
+            WHERE j.workflow_id = w.workflow_id AND j.state IN ('failed', 'cancelled') AND {is_problem} IS TRUE
             LIMIT 1
          ) END AS has_problem
     FROM (SELECT DISTINCT page.workflow_id FROM page WHERE page.workflow_id IS NOT NULL) AS w
@@ -70,7 +70,7 @@ SELECT page.n - 1, page.id, %(state)s::text, page.finished_at, page.inserted_at,
        CASE WHEN %(state)s::text <> 'succeeded' AND (
          SELECT true FROM belay_steps AS s WHERE s.job_id = page.parent_id AND s.name = '$cleanup:compensating'
        ) THEN (
-         SELECT NOT (%(keeps_problems)s::bool AND {is_unresolved}) FROM belay_jobs AS j WHERE j.id = page.parent_id
+         SELECT NOT (%(keeps_problems)s::bool AND {is_problem}) FROM belay_jobs AS j WHERE j.id = page.parent_id
        ) END IS TRUE,
        page.is_problem, page.has_cleanup IS TRUE, page.is_failed_cleanup IS TRUE, page.is_undone_parent IS TRUE,
        page.has_continued, page.has_later_link IS TRUE,
