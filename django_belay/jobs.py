@@ -101,8 +101,14 @@ class JobFunction(Generic[P, R_co]):
         return True
 
     def __set_name__(self, owner: type, name: str) -> None:
+        """Refuse a function of a class's body if nothing would reject an argument that took the place of ``self``."""
         function = self.definition.function
-        if function.__qualname__ == f"{owner.__qualname__}.{name}" and not isinstance(function, staticmethod):
+        if function.__qualname__ != f"{owner.__qualname__}.{name}" or isinstance(function, staticmethod):
+            return
+        first = next(iter(read_signature(function).parameters.values()), None)
+        if first is None or first.kind is not first.POSITIONAL_OR_KEYWORD or self.definition.takes_context:
+            return
+        if first.annotation in (first.empty, Any, object):
             raise _refuse_method(function)
 
     def __repr__(self) -> str:

@@ -85,6 +85,21 @@ def test_method_is_refused(module, decorators):
         exec(f"{PRELUDE}class Books:\n  {decorators}\n  def close(this, year, month=1): ...", vars(module))
 
 
+@pytest.mark.parametrize("parameters", ["year: int", "ctx, year", "*, year", "year: int, month=1"])
+def test_function_whose_first_argument_is_no_instance_can_be_in_a_class(module, parameters):
+    exec(f"{PRELUDE}class Books:\n  @job\n  def close({parameters}): ...", vars(module))
+    assert module.Books.close._builder(datetime.now(UTC)).make([], {"year": 2027}).input["year"] == 2027
+
+
+@pytest.mark.parametrize(
+    "parameters", ["this, year: int", "this, ctx", "this: Any", "this: object", "this: Books"]
+)
+def test_method_is_refused_whatever_its_annotations(module, parameters):
+    source = f"from typing import Any\nclass Books:\n  @job\n  def close({parameters}): ...\n"
+    with pytest.raises(ConfigurationError, match=r"cannot be a job|'this'"):
+        exec(f"{PRELUDE}{source}Books().close.definition.codec.encode([2027])", vars(module))
+
+
 def test_class_method_is_reported_and_cannot_be_enqueued(module):
     exec(PRELUDE + "class Books:\n  @classmethod\n  @job\n  def close(cls, year=2026): ...", vars(module))
     assert "class method cannot be a job" in check_settings()["belay.E060"].msg
