@@ -385,7 +385,7 @@ def _check_return_type(definition: JobDefinition) -> Iterator[checks.CheckMessag
         while isinstance(cause, ConfigurationError):
             cause = cause.__context__
         if isinstance(cause, NameError):
-            hint = f"Until then, ctx.call() and typed_result() fail for job {definition.kind!r}."
+            hint = f"Until then, a job that calls {definition.kind!r} is frozen, and typed_result() fails."
             yield checks.Warning(str(error), hint=hint, id="belay.W053")
 
 

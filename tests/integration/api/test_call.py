@@ -12,7 +12,7 @@ import pytest
 
 from django_belay import client, current_context, get_job, job, step
 from django_belay.db import storage_for_client
-from django_belay.exceptions import JobFailed, ResultTimeout, StepMismatch
+from django_belay.exceptions import ConfigurationError, JobFailed, ResultTimeout, StepMismatch
 from django_belay.testing import drain, override_belay, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -168,6 +168,21 @@ def test_different_arguments_in_a_later_run_are_a_mismatch(encrypted):
         run(main)
     [handle] = client.list_jobs(states=["paused"])
     assert len(children(handle)) == 1
+
+
+def test_undefined_return_type_freezes_the_parent_until_it_is_imported(monkeypatch):
+    @job(kind="calls.quote")
+    def quote() -> Money:  # noqa: F821
+        return Decimal("4.2")
+
+    with pytest.raises(ConfigurationError, match="TYPE_CHECKING"):
+        run(lambda ctx: repr(ctx.call(quote)))
+    [handle] = client.list_jobs(states=["paused"])
+    assert children(handle) == []
+    monkeypatch.setitem(globals(), "Money", Decimal)
+    client.unfreeze(handle.id)
+    drain()
+    assert handle.result() == "Decimal('4.2')"
 
 
 def test_wait_children_ignores_called_jobs():

@@ -36,7 +36,13 @@ class ChildCall:
                 "Use ctx.map_children() for other jobs."
             )
         self._job_run, self._job = job_run, job
-        self._codec = return_codec(job.definition.function)
+        try:
+            self._codec = return_codec(job.definition.function)
+        except (
+            ConfigurationError
+        ) as error:  # The parent can go on once a deployment has corrected the annotation.
+            note_difference(error, f"It calls {job.definition.kind}, whose return annotation cannot be used.")
+            raise
         options = job_run.services.options
         encode = partial(job.definition.codec.encode, args, kwargs, max_depth=options.max_depth)
         self._too_large: PayloadTooLarge | None = None
