@@ -234,7 +234,9 @@ def _drop_advice(problem: Problem) -> str:
     """Return a problem's first sentence. A full stop in its subject's name, or in an abbreviation, doesn't end that."""
     text, name = problem.text, problem.key.partition(":")[2]
     start = text.find(name) + len(name) if ". " in name else 0
-    ends = (stop.start() for stop in re.finditer(r"(?<=\.) (?=(.))", text) if not stop[1].islower())
+    # The first alternative skips the space inside a duration such as "2 Std. 5 Min.".
+    stops = re.finditer(r"\d \w+\. (?=\d)|(?<=\.) (?=(.))", text)
+    ends = (stop.start() for stop in stops if stop[1] and not stop[1].islower())
     return text[: next((end for end in ends if end >= start), None)]
 
 

@@ -313,6 +313,7 @@ def test_problem_that_a_worse_one_covers_is_not_resolved(cluster):
     [
         ("schedule:Dr. Who", "Schedule Dr. Who did not run at 2027-01-09 17:30 UTC."),
         ("backlog:mail", "Jobs in der Warteschlange mail warten bis zu 5 Min. lang."),
+        ("backlog:mail", "Jobs in der Warteschlange mail warten bis zu 2 Std. 5 Min. lang."),
     ],
 )
 def test_recovery_keeps_the_whole_first_sentence(key, first):
