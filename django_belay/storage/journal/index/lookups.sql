@@ -35,5 +35,3 @@ CREATE INDEX IF NOT EXISTS belay_jobs_unresolved_idx ON belay_jobs (
 -- The expression must match IsCleanup in queries/last_error.py.
 CREATE INDEX IF NOT EXISTS belay_jobs_owed_idx
   ON belay_jobs (state, substr(kind, 1, 9), finished_at) WHERE state = 'cancelled'
-
-CREATE INDEX IF NOT EXISTS belay_steps_cost_idx ON belay_steps (inserted_at) WHERE usd_micros <> 0 OR tokens <> 0
