@@ -8,8 +8,6 @@ path("health/jobs/", health, {"token": os.environ["MONITOR_TOKEN"]})
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
-from datetime import datetime
 
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
@@ -19,9 +17,7 @@ from django.views.decorators.http import require_safe
 
 from django_belay._api import access
 from django_belay.db import without_waiting_for_owner
-from django_belay.engine.processes.liveness import WorkerStatus, get_worker_status
 from django_belay.problems.rules import examine
-from django_belay.storage.base import NodeRow
 
 
 @transaction.non_atomic_requests
@@ -55,8 +51,3 @@ def require_monitoring_access(request: HttpRequest, token: str | None) -> None:
     if token and constant_time_compare(authorization, f"Bearer {token}"):
         return
     access.require_perm(request, "belay.view_job")
-
-
-def count_workers(nodes: Iterable[NodeRow], *, now: datetime) -> Counter[WorkerStatus]:
-    """Count worker processes by status. Those that stopped recently are counted as `gone`."""
-    return Counter(get_worker_status(node, now=now) for node in nodes)

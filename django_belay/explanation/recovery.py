@@ -458,12 +458,12 @@ class Recovery:
         with_children = causes.needs_children(self.facts) and bool(self.facts.failed_descendants)
         return Suggestion(name, self.job, with_children=with_children)
 
-    def _fork(self, point: str | None = None, *, force: bool = False) -> Suggestion:
+    def _fork(self, point: str | None = None) -> Suggestion:
         """Return a fork from a point or, if the history has no such point, from the beginning."""
         points = list_points(self.job, self.facts.history)
         if point not in points:
             point = min(points, key=points.__getitem__, default=None)
-        return Suggestion("fork", self.job, point=point, force=force)
+        return Suggestion("fork", self.job, point=point)
 
     def _withhold(self, advice: Advice, *sentences: str) -> Advice:
         return withhold_forks(self.facts, self.style, advice, *sentences)
