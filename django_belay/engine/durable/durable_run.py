@@ -70,7 +70,7 @@ class DurableRun:
         parked_on: The waits for which the run was suspended.
         has_stopped_threads: Whether it had other threads when it was suspended. They stop at their next call.
         threads: The plain threads that it has started, once there are any.
-        saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
+        last_save: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         awaited_ids: The child jobs of its current waits, if the job or an ancestor is serial.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
@@ -79,8 +79,8 @@ class DurableRun:
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_ending", "_failures", "_pinned_services", "_process_services",
         "_tokens", "awaited_ids", "caller", "contexts", "debits", "failed_s", "has_returned", "has_sorted_keys",
-        "has_stopped_threads", "parked_on", "root", "run", "saved", "sees_budgets", "sees_schedule", "spawned_at",
-        "started", "succeeded", "threads", "throttles", "url_rule", "variables",
+        "has_stopped_threads", "last_save", "parked_on", "root", "run", "sees_budgets", "sees_schedule",
+        "spawned_at", "started", "succeeded", "threads", "throttles", "url_rule", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -101,7 +101,7 @@ class DurableRun:
         self.failed_s = 0.0
         self.parked_on: Sequence[Wait[object]] = ()
         self.awaited_ids: Collection[int] = ()
-        self.saved: tuple[int, object] | None = None
+        self.last_save: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None
         self._process_services = services

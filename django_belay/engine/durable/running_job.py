@@ -115,7 +115,7 @@ class EnqueueCall:
     @property
     def follows_different_save(self) -> bool:
         """Whether the job saved a model before this call in both runs, but with different data."""
-        recorded_data = self._effects.saved.get(self._names[0])
+        recorded_data = self._effects.sends.get(self._names[0])
         return bool(self._saved_data) and recorded_data not in (None, self._saved_data)
 
     def replay(self) -> tuple[list[Inserted], str | None]:
@@ -193,7 +193,7 @@ def note_data_to_save(instance: Any, update_fields: Collection[str] | None, valu
     assert job_run is not None
     if not is_logging():
         calls_so_far = job_run.calls.begun if job_run.has_calls else 0
-        job_run.saved = calls_so_far, values
+        job_run.last_save = calls_so_far, values
     state = job_run.calls.arguments if job_run.has_calls else None
     if state and state.given and instance._state in state.followed:
         state.given.prepare_save(state.followed[instance._state], update_fields)
@@ -201,9 +201,9 @@ def note_data_to_save(instance: Any, update_fields: Collection[str] | None, valu
 
 def _get_saved_data(job_run: DurableRun) -> str | None:
     """Identify the data that the job last saved outside its steps, if it has made no durable call since."""
-    if job_run.saved is None:
+    if job_run.last_save is None:
         return None
-    calls_before_save, values = job_run.saved
+    calls_before_save, values = job_run.last_save
     return fingerprint(values) if calls_before_save == job_run.calls.begun else None
 
 

@@ -40,8 +40,8 @@ class Followed:
         replaced_key: The generated key that it had before it got that of an earlier run.
         omitted: The step that set each field which a replay has not restored, while there is no row to load it from.
         saves: How often steps have saved it.
-        saved: If it may track its changes, each field as ``read_saved()`` found it when the latest step started, or as
-            that step saved it.
+        baseline: If it may track its changes, each field as ``read_saved()`` found it when the latest step started, or
+            as that step saved it.
     """
 
     identity: str
@@ -54,13 +54,13 @@ class Followed:
     replaced_key: object = None
     omitted: dict[str, str] = field(default_factory=dict)
     saves: int = 0
-    saved: dict[str, Any] = field(default_factory=dict)
+    baseline: dict[str, Any] = field(default_factory=dict)
 
     def note_save(self, instance: Any, fields: Collection[str] | None) -> None:
         self.saves += 1
-        for name in self.saved:
+        for name in self.baseline:
             if model_fields.is_among(name, fields):
-                self.saved[name] = vars(instance).get(name)
+                self.baseline[name] = vars(instance).get(name)
 
 
 def hash_column(instances: list[Any], name: str, ranges: Ranges) -> str:

@@ -71,7 +71,7 @@ class SideEffects:
         has_keys: Whether the run has derived keys from its calls, which must change after a snooze.
         replies: Whether each reply that the job has made is recorded. The next wait for a message lists them.
         held: The skipped calls that may still have to be made. A later one replaces one with the same key.
-        saved: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
+        sends: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
         enqueued: The IDs of the first jobs that this run has enqueued.
         searched: The sequences and kinds whose enqueues a crashed run has not made under a former identity.
     """
@@ -90,7 +90,7 @@ class SideEffects:
         self.has_keys = False
         self.enqueued: list[int] = []
         self.searched: set[tuple[str, str]] = set()
-        self.saved: dict[str, str | None] = {}
+        self.sends: dict[str, str | None] = {}
         # By the index of its record: each sequence's enqueues, signals and messages that this run has not repeated,
         # and the new call that the run made at the same place.
         self._unmatched: dict[int, tuple[str, set[str]]] = {}
@@ -127,7 +127,7 @@ class SideEffects:
                 break
         self._paths.discard(find_sequence(self._calls.sequence).path)
         index = self._results[f"{call}:0"][1]
-        if call in self.saved:
+        if call in self.sends:
             self._calls.handlers.note_enqueue(self._names[index], self._calls.sequence)
         entry = self._unmatched.get(index) or self._replaced.get(index)
         if entry:
@@ -158,7 +158,7 @@ class SideEffects:
 
     def _read_record(self, index: int, effects: Effects) -> None:
         self._results |= {key: (result, index, effects.unfinished) for key, result in effects.results.items()}
-        self.saved |= effects.sends
+        self.sends |= effects.sends
         if effects.path and self._calls.history.is_loaded(self._names[index]):
             self._paths.add(effects.path)
         if effects.sends and self._calls.history.is_loaded(self._names[index]):

@@ -148,7 +148,7 @@ class NewInstances:
                 names = get_names(instance._meta)
                 if self._django.customizes_loading(instance):
                     self._attributes[index] = change_tracking.read(instance)
-                    self._followed[index].saved = change_tracking.read_saved(
+                    self._followed[index].baseline = change_tracking.read_saved(
                         instance, self._attributes[index]
                     )
                 for name in (names.keys & names.generated) - names.masked if instance._state.adding else ():
@@ -245,7 +245,7 @@ class NewInstances:
 
     def _list_reset_attributes(self) -> Iterator[tuple[int, list[str]]]:
         for index, before in self._attributes.items():
-            instance, saved = self._instances[index], self._followed[index].saved
+            instance, saved = self._instances[index], self._followed[index].baseline
             names = change_tracking.list_reset(instance, before, is_saved=self._has_saved(index))
             if names and self._is_reset_at_commit(instance, before):
                 saved = vars(instance) | {
