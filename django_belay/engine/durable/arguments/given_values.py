@@ -28,9 +28,9 @@ from weakref import WeakValueDictionary
 from django_belay.engine.durable.arguments import change_tracking, model_fields
 from django_belay.engine.durable.arguments.field_records import CallRecord, FieldRecords
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
-from django_belay.engine.durable.arguments.legacy.given_values import EarlierValues, Place
 from django_belay.engine.durable.arguments.model_fields import hash_field, hash_stored, is_equal, read_field
 from django_belay.engine.durable.arguments.restoration import Followed
+from django_belay.engine.durable.arguments.unlisted_values import EarlierValues, Place
 from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.hooks import DjangoValues
 from django_belay.exceptions import StepMismatch

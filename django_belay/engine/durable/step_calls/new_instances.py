@@ -32,9 +32,9 @@ from django_belay.engine.durable.arguments.fingerprints import (
     is_model,
 )
 from django_belay.engine.durable.arguments.given_values import GivenValues, Replayed
-from django_belay.engine.durable.arguments.legacy.given_values import Place
 from django_belay.engine.durable.arguments.model_fields import ADDING, DATABASE, get_names
 from django_belay.engine.durable.arguments.restoration import Followed, Restoration, hash_column
+from django_belay.engine.durable.arguments.unlisted_values import Place
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.records.instance_fields import (
     MAX_FIELD_BYTES,
