@@ -12,10 +12,10 @@ from django_belay.engine.durable.arguments.fingerprints import (
     context_types,
     fingerprint,
     is_lazy_attribute,
-    is_model,
 )
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import is_file
+from django_belay.utils.models import is_model
 
 
 class DeepArgument(Argument):

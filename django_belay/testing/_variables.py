@@ -11,7 +11,8 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from django_belay.engine.durable.arguments.contents import list_parts, read_attributes
-from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint
+from django_belay.utils.models import is_model
 
 _LENGTH = "__len__"
 _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")

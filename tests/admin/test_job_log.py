@@ -16,7 +16,7 @@ from django.utils.functional import SimpleLazyObject
 from django.views.decorators.debug import sensitive_variables
 
 from django_belay import client, job, step
-from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
+from django_belay.engine.logs.failed_arguments import describe_arguments
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.records.job_log import Tail
 from django_belay.registry import registry

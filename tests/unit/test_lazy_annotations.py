@@ -11,7 +11,7 @@ import pytest
 
 from django_belay import Batch
 from django_belay.checks import check_belay
-from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
+from django_belay.engine.logs.failed_arguments import describe_arguments
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import registry
 from django_belay.testing import assert_enqueued

@@ -20,7 +20,6 @@ from django_belay.engine.caller.current import current_job_run
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller, list_handled
 from django_belay.engine.caller.threads import Threads
 from django_belay.engine.durable import run_end
-from django_belay.engine.durable.arguments.failed_arguments import Invocation, log_failure
 from django_belay.engine.durable.calls.handlers import HandlerMissed
 from django_belay.engine.durable.calls.keys import call_off_loop
 from django_belay.engine.durable.calls.limit_usage import Throttles
@@ -37,6 +36,7 @@ from django_belay.engine.durable.tasks import track_tasks
 from django_belay.engine.endings.decision import Ending
 from django_belay.engine.endings.outcomes import is_final
 from django_belay.engine.limits.debits import Debits
+from django_belay.engine.logs.failed_arguments import Invocation, log_failure
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Cancel, ConfigurationError, Fail, Interrupt, Park, Snooze

@@ -25,8 +25,8 @@ from structlog.stdlib import ProcessorFormatter
 from django_belay import Chunk, step
 from django_belay.contract.outcome import Succeeded
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
 from django_belay.engine.logs import log_capture, log_writer
+from django_belay.engine.logs.failed_arguments import describe_arguments
 from django_belay.engine.logs.log_capture import HANDLER
 from django_belay.exceptions import Contended, RetryAfter, StatementTimeout, StorageError, Unavailable
 from django_belay.logs import JobIdFilter

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from django_belay import step
-from django_belay.engine.durable.arguments.failed_arguments import describe_arguments
+from django_belay.engine.logs.failed_arguments import describe_arguments
 from django_belay.exceptions import InvalidInput, PayloadTooLarge
 from django_belay.inputs import InputCodec
 

@@ -54,11 +54,11 @@ from django_belay.engine.durable.arguments.fingerprints import (
     context_types,
     fingerprint,
     is_lazy_attribute,
-    is_model,
 )
 from django_belay.engine.durable.arguments.object_hashes import hash_objects, is_hashed
 from django_belay.engine.durable.arguments.streams import Stream, find_streams
 from django_belay.engine.hooks import DjangoValues
+from django_belay.utils.models import is_model
 
 #: Starts the name of the hash of an attribute of ``self``.
 ATTRIBUTE = "attribute-1:"

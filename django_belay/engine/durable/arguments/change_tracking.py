@@ -19,9 +19,10 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 from django_belay.engine.durable.arguments.contents import is_python_object, read_attributes
-from django_belay.engine.durable.arguments.fingerprints import describe, is_model
+from django_belay.engine.durable.arguments.fingerprints import describe
 from django_belay.engine.durable.arguments.model_fields import get_names
 from django_belay.engine.hooks import DjangoValues
+from django_belay.utils.models import is_model
 
 #: Each attribute that is not a field, as a list of its value and of the objects that the value holds.
 Attributes: TypeAlias = dict[str, list[Any]]

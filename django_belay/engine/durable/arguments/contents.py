@@ -30,10 +30,10 @@ from django_belay.engine.durable.arguments.fingerprints import (
     describe,
     fingerprint,
     is_lazy_attribute,
-    is_model,
     is_read_only_mapping,
 )
 from django_belay.utils.boundary import Real
+from django_belay.utils.models import is_model
 
 #: The common types that a fingerprint describes fully and that a step cannot change.
 SCALARS = frozenset(

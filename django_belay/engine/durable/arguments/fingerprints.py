@@ -18,6 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from django_belay.engine.durable.arguments.legacy.fingerprints import has_old_fingerprints
+from django_belay.utils.models import is_model
 
 UNKNOWN = "?"
 _MAX_DEPTH = 64
@@ -51,12 +52,6 @@ def is_lazy_attribute(value: object, name: str) -> bool:
     """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
     member = getattr(type(value), name, None)
     return hasattr(member, "__get__") and type(member) is not MemberDescriptorType
-
-
-def is_model(value: object) -> bool:
-    cls = type(value)
-    # Models have a metaclass, and looking up a missing attribute is slow.
-    return type(cls) is not type and hasattr(getattr(cls, "_meta", None), "concrete_model")
 
 
 def is_read_only_mapping(value: object) -> bool:

@@ -41,8 +41,8 @@ from django_belay.engine.durable.arguments.contents import (
     read_items,
     read_slots,
 )
-from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.streams import find_streams
+from django_belay.utils.models import is_model
 
 #: How many objects deep to search. The connection pool of an HTTP client, which has streams of its own, is deeper.
 _DEPTH = 2

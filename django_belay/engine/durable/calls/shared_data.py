@@ -30,12 +30,13 @@ from django_belay.engine.caller.current import pool_task
 from django_belay.engine.caller.threads import starters
 from django_belay.engine.durable.arguments.argument_changes import Change, Snapshot
 from django_belay.engine.durable.arguments.contents import MAX_ITEMS, count_items, outline, read_state
-from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint, is_model
+from django_belay.engine.durable.arguments.fingerprints import describe, fingerprint
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import is_caller
 from django_belay.records.reserved import DATA
 from django_belay.records.step_history import read_value
+from django_belay.utils.models import is_model
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls

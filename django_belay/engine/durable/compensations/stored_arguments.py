@@ -7,10 +7,10 @@ from functools import cache
 from typing import Any, Final
 
 from django_belay.contract.json_value import to_jsonb
-from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.services import Services
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs import InputCodec
+from django_belay.utils.models import is_model
 
 #: The key of the input that has the references to instances, by parameter.
 _INSTANCES: Final = "instances()"

@@ -16,7 +16,6 @@ from typing import Any
 from django_belay._compat.tables import find_table_type
 from django_belay.engine.durable.arguments.argument_changes import Argument
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, list_functions, read_state
-from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.legacy import arguments as legacy
 from django_belay.engine.durable.arguments.legacy import lost_keys
 from django_belay.engine.durable.arguments.object_hashes import DETAILS, RECIPIENTS
@@ -24,6 +23,7 @@ from django_belay.engine.durable.arguments.state import LostChange
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.exceptions import StepMismatch
 from django_belay.records.step_history import Header
+from django_belay.utils.models import is_model
 
 #: A run remembers only its latest lost changes, so that replaying a long import doesn't hold all its rows.
 MAX_LOST_CHANGES = 1_000

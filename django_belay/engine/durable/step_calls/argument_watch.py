@@ -22,7 +22,7 @@ from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument, Change
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
-from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument, is_model
+from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.legacy import lost_keys
 from django_belay.engine.durable.arguments.state import Receiver
@@ -33,6 +33,7 @@ from django_belay.engine.durable.step_calls.new_instances import LOST, find_new_
 from django_belay.engine.hooks import DjangoValues
 from django_belay.exceptions import InvalidInput, StepTooLarge
 from django_belay.records.step_history import Header
+from django_belay.utils.models import is_model
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
 #: Raises ``StepMismatch``, given the problem and the advice.

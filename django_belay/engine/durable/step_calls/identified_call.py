@@ -9,7 +9,6 @@ from django_belay.contract.error_entry import note_mismatch
 from django_belay.contract.json_value import JsonError
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.caller.step_definition import StepDefinition
-from django_belay.engine.durable.arguments.failed_arguments import Invocation
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.durable_run import DurableRun
@@ -17,6 +16,7 @@ from django_belay.engine.durable.limits.throttling import Throttle
 from django_belay.engine.durable.step_calls import step_retries
 from django_belay.engine.durable.step_calls.argument_watch import ArgumentWatch
 from django_belay.engine.durable.step_calls.call_key import CallKey
+from django_belay.engine.logs.failed_arguments import Invocation
 from django_belay.exceptions import StepMismatch
 from django_belay.records.final_work import advise_fork
 from django_belay.records.step_history import Header

@@ -25,7 +25,6 @@ from typing import Any, NoReturn
 from django_belay.contract.job import Step
 from django_belay.engine.caller.sequences import CallSequence
 from django_belay.engine.caller.step_definition import CostOption, check_step_name
-from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.durable.arguments.hidden_state import list_bound
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.legacy import infer_nesting
@@ -47,6 +46,7 @@ from django_belay.exceptions import StepMismatch
 from django_belay.inputs.signatures import read_signature
 from django_belay.records.reserved import FAILED, SAVED
 from django_belay.records.step_history import Header, name_try, read_header, read_value
+from django_belay.utils.models import is_model
 
 
 def _bind(

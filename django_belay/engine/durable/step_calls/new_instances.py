@@ -29,7 +29,6 @@ from django_belay.engine.durable.arguments.fingerprints import (
     describe,
     fingerprint,
     fingerprint_argument,
-    is_model,
 )
 from django_belay.engine.durable.arguments.given_values import GivenValues, Replayed
 from django_belay.engine.durable.arguments.model_fields import ADDING, DATABASE, get_names
@@ -48,6 +47,7 @@ from django_belay.records.instance_fields import (
     has_omitted,
 )
 from django_belay.records.step_history import Header
+from django_belay.utils.models import is_model
 
 #: How much a record holds of each key.
 MAX_KEY_BYTES: Final = 65_536

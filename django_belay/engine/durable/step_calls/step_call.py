@@ -21,7 +21,6 @@ from django_belay.contract.encryption import keyed_digest
 from django_belay.engine.caller.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.arguments.argument_changes import Argument
-from django_belay.engine.durable.arguments.failed_arguments import Invocation
 from django_belay.engine.durable.arguments.fingerprints import fingerprint
 from django_belay.engine.durable.calls import forced, legacy
 from django_belay.engine.durable.compensations import undo
@@ -38,6 +37,7 @@ from django_belay.engine.durable.step_calls.identified_call import IdentifiedCal
 from django_belay.engine.durable.step_calls.live_call import LiveCall
 from django_belay.engine.durable.step_calls.recorded_call import RecordedCall, is_recorded
 from django_belay.engine.durable.tasks import find_sequence, is_caller
+from django_belay.engine.logs.failed_arguments import Invocation
 from django_belay.records.reserved import RETRY, STARTED
 from django_belay.records.step_history import Header, join_path
 

@@ -19,7 +19,6 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from django_belay.contract.json_value import DICT_TYPES
-from django_belay.engine.durable.arguments.fingerprints import is_model
 from django_belay.engine.run import Run
 from django_belay.exceptions import Fail, Timeout
 from django_belay.inputs.signatures import read_signature
@@ -27,6 +26,7 @@ from django_belay.records.job_log import LogMessage
 from django_belay.records.stable_sets import StableFrozenSet, StableSet
 from django_belay.utils.boundary import Real
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
+from django_belay.utils.models import is_model
 
 #: A step's function, its positional and keyword arguments, and the names in ``ignore_args``.
 Invocation: TypeAlias = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any], Collection[str]]
