@@ -579,7 +579,7 @@ def test_batch_with_too_many_former_values_keeps_newer_data():
     assert (finish(handle), done, reported()) == ("succeeded", ["paid"] + ["closed"] * 49, "")
 
 
-def test_record_has_only_the_keys_that_release_1_2_accepts():
+def test_record_packs_its_later_parts_into_one_key():
     record = InstanceFields(changes={"a": [[0, 1, 1, 0]]}, before={"a": [[0, 1, "hash", 0]]}, attributes=[])
     stored = json.loads(record.dumps())
     assert (set(stored), "a" in stored["unchanged"]) == ({"changes", "unchanged"}, False)
