@@ -29,7 +29,6 @@ from django_belay.engine.run import active_run
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.parsing.durations import Duration
 from django_belay.records.encrypted_data import decrypt_value
-from django_belay.records.encrypted_errors import read_job_error
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.records.retention import add_enqueuer
@@ -126,15 +125,7 @@ class Receipt:
             return found
         if job is None or job.state == "succeeded":
             raise NoRecipient(f"The job finished without {action} the message.")
-        raise read_job_error(
-            job.id,
-            job.kind,
-            job.state,
-            job.errors,
-            conf.get().encryption_keys,
-            attempt=job.attempt,
-            max_attempts=job.max_attempts,
-        )
+        raise results.read_error(job)
 
 
 def _is_received(sent: writes.Sent) -> bool:

@@ -24,7 +24,7 @@ from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.engine.run import active_run, expect_result
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
+from django_belay.exceptions import ConfigurationError, InvalidInput, JobError, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
 from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_seconds
 from django_belay.records.encrypted_data import read_result
@@ -213,14 +213,13 @@ def reject_wait_for_test_job(job_id: int) -> None:
 def _result_or_raise(job: Job) -> JSON:
     if job.state == "succeeded":
         return read_result(job.result, conf.get().encryption_keys)
-    raise read_job_error(
-        job.id,
-        job.kind,
-        job.state,
-        job.errors,
-        conf.get().encryption_keys,
-        attempt=job.attempt,
-        max_attempts=job.max_attempts,
+    raise read_error(job)
+
+
+def read_error(job: Job) -> JobError:
+    keys = conf.get().encryption_keys
+    return read_job_error(
+        job.id, job.kind, job.state, job.errors, keys, attempt=job.attempt, max_attempts=job.max_attempts
     )
 
 
