@@ -25,7 +25,7 @@ from django_belay.conf import _celery
 Parameters = list[str] | None
 Entries = Iterator[tuple[str, Parameters]]
 
-EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".schedules", ".streams",
+EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".rates", ".schedules", ".streams",
              ".tasks_backend", ".testing", ".steps", ".approvals", ".failures", ".problems", ".logs")  # fmt: skip
 DOCUMENTED = (
     "databases:with_belay_index", "inspection.waiting:wait_for_index", "contrib.health:health",
