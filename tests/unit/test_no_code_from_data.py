@@ -55,7 +55,8 @@ IMPORTS = {
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
     "contrib/celery/bridge.py:_import_tasks": "the ROOT_URLCONF setting",
     "_api/discovery.py:import_request_code": "the MIDDLEWARE and ROOT_URLCONF settings",
-    "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
+    "_api/discovery.py:import_jobs_modules": "the AUTODISCOVER setting",
+    "_api/discovery.py:_try_import": "the tasks module of installed apps",
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
     "conf/exception_paths.py:_import_nested": "exception classes in the BELAY and TASKS settings",
 }
