@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from itertools import islice
 from typing import Any
 
@@ -15,10 +16,13 @@ def find_table_type(value: object) -> str | None:
 
 
 def sample_table(table: Any, size: int) -> list[object]:
-    """Return a table's shape and about ``size`` of its values, which only a change to the table can alter."""
+    """Return a table's shape, and about ``size`` of its values or their hash. Only a change to the table alters these."""
     match find_table_type(table):
         case "ndarray":
-            return [*table.shape, *table.flat[:: table.size // size + 1].tolist()]
+            cells = table.flat[:: table.size // size + 1]
+            # Hashing the bytes is much faster, but those of other types may include addresses or padding.
+            is_numeric = cells.dtype.kind in "biuf" and cells.itemsize <= 8
+            return [*table.shape, *([sha256(cells.tobytes()).digest()] if is_numeric else cells.tolist())]
         case "NDFrame":
             cells = table.iloc[:: table.size // size + 1].to_numpy().ravel()
             return [*table.shape, *table.axes[-1][:size], *cells[:size].tolist()]

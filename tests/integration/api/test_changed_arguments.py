@@ -16,6 +16,7 @@ from django.contrib.contenttypes.models import ContentType
 from django.core.mail import EmailMessage
 
 from django_belay import step
+from django_belay._compat.tables import sample_table
 from django_belay.db import storage_for_client
 from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain, override_belay
@@ -542,6 +543,19 @@ def test_worker_finds_a_changed_table(kind, place):
     assert finish(job.enqueue(is_changed=False)) == "succeeded"
     assert freezes(handle := job.enqueue(is_changed=True))
     assert "which a replay does not repeat" in last_error(handle)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("dtype", ["bool", "int32", "uint8", "float32", "float64"])
+def test_sample_of_numbers_is_one_hash(dtype):
+    """A step may get thousands of embeddings, and describing each of their numbers would take seconds."""
+    import numpy as np
+
+    array = np.zeros(190, dtype)
+    before = sample_table(array, 200)
+    assert (len(before), before) == (2, sample_table(np.zeros(380, dtype)[::2], 200))
+    array[-1] = 1
+    assert sample_table(array, 200) != before
 
 
 def test_hash_of_an_encrypted_jobs_shared_data_is_encrypted():
