@@ -569,6 +569,25 @@ def test_job_may_make_calls_while_it_collects_the_results_of_a_replayed_pool(dri
     driver.deploy(job).finish()
 
 
+def test_job_may_reset_a_counter_that_it_raised_beside_a_replayed_pool(driver):
+    failures = []
+
+    def job(ctx):
+        gallery, has_results, has_started = Service(unsent=0), threading.Event(), threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            slow = pool.submit(gallery.call, lambda _: [has_started.set(), has_results.wait()])
+            slow.result() if failures else has_started.wait()
+            for number in range(3):
+                use(number)
+                gallery.unsent += 1
+            has_results.set()
+        gallery.unsent = 0
+        fail_first(failures)
+        use("publish")
+
+    driver.deploy(job).finish()
+
+
 class SlowSubmitter(ThreadPoolExecutor):
     """A pool whose calls start before ``submit()`` returns."""
 

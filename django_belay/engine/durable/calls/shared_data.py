@@ -137,8 +137,11 @@ class SharedData:
         """Check the values as the job begins a durable call. Their hashes count only if the job is alone."""
         if not is_alone(calls):
             self._check_unchanged(calls)
+            return
+        # A value that has changed is no longer expected to, even if the job later resets it.
+        self._expected = {one: old for one, old in self._expected.items() if one.compute_hash() == old}
         # If the earlier run made this call beside its pool, the job's own changes may be yet to come.
-        elif all(map(self._has_position, self._expected)) or not any(calls.history.unused(None)):
+        if all(map(self._has_position, self._expected)) or not any(calls.history.unused(None)):
             self._settle(calls, calls.sequence.position)
 
     def check_before_work(self, calls: Calls) -> None:
