@@ -38,9 +38,8 @@ class ChildCall:
         self._job_run, self._job = job_run, job
         try:
             self._codec = return_codec(job.definition.function)
-        except (
-            ConfigurationError
-        ) as error:  # The parent can go on once a deployment has corrected the annotation.
+        except ConfigurationError as error:
+            # The parent can go on once a deployment has corrected the annotation.
             note_difference(error, f"It calls {job.definition.kind}, whose return annotation cannot be used.")
             raise
         options = job_run.services.options

@@ -28,7 +28,7 @@ def may_be_problem(memory: Memory, job_id: int, state: State) -> bool:
 
 
 def find_unresolved_kind(memory: Memory, job_id: int) -> str | None:
-    """Return a job's kind if it has failed, if only until a deadline, and that is neither dismissed nor expected."""
+    """Return a job's kind if it failed or was retried until a deadline, unless that is dismissed or expected."""
     known = memory.sweep_index.unresolved
     row = None if job_id in known else memory.find(job_id)
     if row is not None and may_be_problem(memory, job_id, row["state"]):
