@@ -25,7 +25,7 @@ from django_belay.inputs.order import restore_order
 from django_belay.inputs.zones import Zones
 from django_belay.parsing.durations import to_timedelta
 from django_belay.records.arguments import encode_zones, get_details, without_details
-from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY, SCHEMA_KEY
+from django_belay.records.reserved import INPUT_ORDER_KEY, INPUT_ZONES_KEY, KEYWORDS_MARKER, SCHEMA_KEY
 from django_belay.records.tenancy import get_schema
 from django_belay.registry import JobDefinition, JobOptions, Shared, Unique, get_key, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
@@ -123,9 +123,9 @@ def split_details(entry: CronRow) -> tuple[CronRow, dict[str, JSON]]:
 
 def _unwrap_keywords(value: JSON) -> JSON:
     """Return the object for a keyword list, which the Elixir SDK stores as ``{"$kw": ...}``, or else the value."""
-    if isinstance(value, dict) and value.keys() == {"$kw"}:
+    if isinstance(value, dict) and value.keys() == {KEYWORDS_MARKER}:
         with suppress(TypeError, ValueError):
-            return dict(value["$kw"])
+            return dict(value[KEYWORDS_MARKER])
     return value
 
 

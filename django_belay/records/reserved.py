@@ -375,6 +375,7 @@ STAGES_KEY = _value("$stages", "The entry in `$alerts` that says how each proble
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")
 CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")
 ERASED_MARKER = _value("$erased", "An erased payload or error.")
+KEYWORDS_MARKER = _value("$kw", "A keyword list in the options of a schedule that the Elixir SDK stored.")
 _value("$<type>", "An approval form's value that JSON has no type for, such as `$Decimal`.")
 _value("celery", "An event that records the progress of a Celery task's attempt.")
 SEVERAL_TAGS = _value("$several", "In `$tags`, the value of a tag that has several.")

@@ -60,5 +60,5 @@ def test_traits_that_stored_histories_depend_on():
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
         "$effects:", "$erased:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$abort:call:@undo:", "$saved:", "$forced:", "$now:",
         "$sharing:unfrozen:", "$sharing:retried:", "$sharing:rules:", "$again:", "$sharing:raised:", "$sharing:accepted:",
-        "$sharing:callback:", "$sharing:race:", "$sharing:handler:", "$data:",
+        "$sharing:callback:", "$sharing:race:", "$sharing:handler:", "$data:", "$unconfirmed:",
     }  # fmt: skip
