@@ -267,7 +267,8 @@ def test_every_figure_matches_the_ledger(
     ]:
         assert (rows[name]["Progress"], rows[name]["Jobs"]) == (f"{progress} finished", counts)
         assert counts in page_text(get(admin_client, "job_workflow", id=name))
-    assert f"0, 1, 2, 3, 4 and {batch_size - 5:,} more" in re.sub(
+    first = Job.objects.filter(workflow_id="import", state="ready").order_by("pk")[:5]
+    assert f"{', '.join(f'{job.kind} {job.pk}' for job in first)} and {batch_size - 5:,} more" in re.sub(
         " ,", ",", page_text(get(admin_client, "job_workflow", id="import"))
     )
     for name, count in ("campaign", 2), ("import", batch_size):

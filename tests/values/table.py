@@ -19,7 +19,7 @@ KEY = b"k" * 32
 EXCEPTIONS = {
     "keys": "The keys of `meta` and payloads are in PostgreSQL's order",
     "result": "On the journal, the keys of a result can be sorted",
-    "tuple": "A tuple without an annotation becomes a list, unless a `@step` returns it",
+    "tuple": "A tuple without a `tuple` annotation becomes a list, unless a `@step` returns it",
     "zero": "`-0.0` can become `0.0`",
     "zone": "In a result, a `datetime` that an annotation describes keeps its offset from UTC, but not its time zone",
     "set": "A set has no order",
