@@ -14,7 +14,7 @@ from django.core.management import CommandError, call_command, get_commands, loa
 from django.urls import reverse
 from django.utils import timezone, translation
 
-from django_belay import Workflow, approvals, job, queues, schedules
+from django_belay import Workflow, approvals, job, queues, rates, schedules
 from django_belay.admin.actions.views import ACTIONS
 from django_belay.admin.charts import PERIODS
 from django_belay.contract.actions import Cancel
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
 #: The pages under ``belay/`` that a GET request opens. ``{job}`` stands for each job of the ``sample`` fixture.
 PAGES = [
-    "overview/", "overview/part/", "failure/", "approval/", "workflowlist/",
+    "overview/", "overview/part/", "overview/plan/usage/", "failure/", "approval/", "workflowlist/",
     *(f"history/?period={period}" for period in PERIODS),
     "job/", "job/?state=scheduled", "job/?inserted_at__range__gte_0=2020-01-01", "job/add/", "job/workflow/?id=flow",
     "job/{job}/change/", "job/{story}/progress/", "job/{story}/tree/", "job/{story}/value/?of=input",
@@ -77,6 +77,7 @@ COMMANDS = """
     queue resume mail
     queue delete mail
     rate lift api
+    rate usage plan
     cron put nightly @daily belay_testapp.echo --timezone UTC --input '{{"value": 1}}'
     cron run nightly
     cron pause nightly
@@ -141,7 +142,8 @@ def twice(ctx) -> None:
 @pytest.fixture
 def sample(belay_clock, settings) -> dict[str, int]:
     """Create a job in each condition, a queue and a schedule, and return the IDs of the jobs."""
-    settings.BELAY = {**settings.BELAY, "RATES": {"api": "10/m"}, "ADMIN_REPLAY": True}
+    limits = {"api": "10/m", "plan": {"usd": 200, "resets": "monthly", "per_key": True}}
+    settings.BELAY = {**settings.BELAY, "RATES": limits, "ADMIN_REPLAY": True}
     belay_clock.advance(-700)
     handles = {"story": timeline_jobs.story.enqueue("Dune")}
     for seconds in (10, 690):
@@ -168,6 +170,7 @@ def sample(belay_clock, settings) -> dict[str, int]:
     handles |= {name: jobs.echo.enqueue(1) for name in ("ready", "cancelled", "frozen")}
     handles["cancelled"].cancel()
     handles["frozen"].freeze()
+    rates.put("plan", key=7, usd=1500)
     queues.put("mail", limit=1)
     schedules.put("daily", "@daily", jobs.echo, input={"value": 1}, timezone="UTC")
     held = Job.objects.get(state="held").pk
