@@ -17,6 +17,7 @@ from django.urls import reverse
 
 from django_belay import Batch, Cost, Workflow, conf, db, job, step
 from django_belay.admin.detail import queries, timeline
+from django_belay.admin.graph.members import MAX_NODES
 from django_belay.engine.metrics.rollups import StoringRecorder
 from django_belay.engine.services import Services
 from django_belay.exceptions import LeaseLost
@@ -268,7 +269,9 @@ def test_every_figure_matches_the_ledger(
         assert (rows[name]["Progress"], rows[name]["Jobs"]) == (f"{progress} finished", counts)
         assert counts in page_text(get(admin_client, "job_workflow", id=name))
     first = Job.objects.filter(workflow_id="import", state="ready").order_by("pk")[:5]
-    assert f"{', '.join(f'{job.kind} {job.pk}' for job in first)} and {batch_size - 5:,} more" in re.sub(
+    # A page that hasn't loaded every member has only their stored names.
+    names = [f"{job.kind} {job.pk}" if batch_size < MAX_NODES else job.wf_name for job in first]
+    assert f"{', '.join(names)} and {batch_size - 5:,} more" in re.sub(
         " ,", ",", page_text(get(admin_client, "job_workflow", id="import"))
     )
     for name, count in ("campaign", 2), ("import", batch_size):
