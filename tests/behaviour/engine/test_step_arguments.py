@@ -105,7 +105,8 @@ def test_different_work_is_a_mismatch(driver, make):
     assert run_with(driver, make, 1).errors == []
     error = run_with(driver, make, 2).errors[0]["error"]
     assert "different value for 'value'" in error
-    assert "ignore_args" in error and "even if that result is for other data" in error
+    assert "ignore_args" in error
+    assert "even if that result is for other data" in error
 
 
 @cases(
