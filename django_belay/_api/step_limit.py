@@ -9,6 +9,7 @@ from typing import Any
 from django_belay._api.caps import KEY_TYPES, format_key
 from django_belay._api.rate_options import get_step_quotas, select_arguments
 from django_belay._compat.sensitive_variables import is_marked
+from django_belay.conf.tenants import get_public_schema
 from django_belay.contract.money import Cost
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.durable_run import DurableRun
@@ -25,7 +26,8 @@ def get_demand(step: StepDefinition, job_run: DurableRun, arguments: Mapping[str
     text, is_secret = ("", False) if step.rate_key is None else _get_key(step, arguments, meta)
     for name, quotas in entries.items():
         schema = services.hooks.get_schema() if quotas[0].is_cap else None
-        key = LimitKey(name, text, schema or "") if quotas[0].per_key else LimitKey(name)
+        tenant = schema if schema and schema != get_public_schema() else ""
+        key = LimitKey(name, text, tenant) if quotas[0].per_key else LimitKey(name)
         # Only the usage of a cap needs the key itself. Otherwise it is stored just to be shown.
         is_hidden = is_secret and not quotas[0].is_cap
         keys[StepLimit.from_rates(name, quotas, key.key_hash)] = LimitKey(name, MASK) if is_hidden else key

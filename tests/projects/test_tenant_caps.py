@@ -68,6 +68,20 @@ def test_keys_of_a_cap_are_per_schema(project):
 
 
 @both_storages
+def test_public_job_uses_the_public_key(project):
+    tenant_site.create(project, JOBS)
+    project.python("""
+        with override_belay(RATES=RATES):
+            research.enqueue_many([{}] * 2), aresearch.enqueue_many([{}] * 2)
+            drain(raise_failures=True)
+            assert rates.get_usage("plan", key=7).usd == 2
+            rates.put("plan", key=7, usd=3)
+            drain(raise_failures=True)
+            assert rates.get_usage("plan", key=7).usd == 3
+    """)
+
+
+@both_storages
 def test_admin_raises_the_cap_of_one_schema(project):
     project.write(
         "urls.py",
