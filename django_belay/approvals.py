@@ -1,7 +1,5 @@
 """Suspend a job until a person approves or rejects a request."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The app configuration."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys
@@ -41,7 +39,6 @@ class BelayConfig(AppConfig):
         from django_belay import checks, conf  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
         from django_belay._platform import files
-        from django_belay.db import temporary_directories
         from django_belay.inspection.connection import close_index
         from django_belay.management import take_over
         from django_belay.management.worker_logging import enable_loggers
@@ -50,7 +47,7 @@ class BelayConfig(AppConfig):
         pre_migrate.connect(_create_tables, sender=self)
         post_migrate.connect(_report_unfinished_jobs, sender=self)
         request_started.connect(_note_request)
-        atexit.register(temporary_directories.remove_all, os.getpid())
+        atexit.register(_remove_test_journals, os.getpid())
         if not files.CAN_REPLACE_OPEN_FILES:
             atexit.register(close_index)  # Runs first, so that the temporary indexes can be deleted.
         # read() never raises. The system checks report invalid settings.
@@ -105,6 +102,13 @@ def _record_celery_tasks() -> None:
     from django_belay.contrib.celery import recorded_sends
 
     recorded_sends.install()
+
+
+def _remove_test_journals(main_pid: int) -> None:
+    if "django.test" in sys.modules and os.getpid() == main_pid:
+        from django_belay.db import temporary_directories
+
+        temporary_directories.remove_all()
 
 
 def _note_request(**_: Any) -> None:

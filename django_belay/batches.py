@@ -4,8 +4,6 @@ A batch is stored as a workflow in which the completion job depends on every oth
 any SDK can run it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sized
 from dataclasses import dataclass, replace
 from typing import Any, Final

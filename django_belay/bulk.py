@@ -19,8 +19,6 @@ The jobs are a *group*, even if the filter specifies ``ids``. An operation skips
 or repeat work as a side effect, and its ``reason`` says why. To change such a job anyway, use its handle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime

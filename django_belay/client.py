@@ -20,8 +20,6 @@ With django-tenants, a tenant lists only its own jobs, and another tenant's job 
 - If the journal owner is unavailable, they store the change and return a lazy result, which waits when it is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """A ``DATABASES`` helper for the journal backend. It does not import Django, so settings can import it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

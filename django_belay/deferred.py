@@ -11,8 +11,6 @@ For example, after ``on_commit(send_mail); first.retry(); second.cancel()``, an 
 retry was skipped, cancels the second job, and then propagates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Generic, Self, TypeVar
 from weakref import WeakSet

@@ -4,8 +4,6 @@ Errors derive from ``BelayError``. Exceptions that control a running job, for ex
 derive from ``Interrupt``, which ``except Exception`` does not catch.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 

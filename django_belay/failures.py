@@ -1,7 +1,5 @@
 """Failed and retrying jobs: grouping them by their cause, and finding their failed descendants."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """The objects that are returned when jobs are enqueued or looked up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime

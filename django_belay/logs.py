@@ -1,7 +1,5 @@
 """A filter for the handlers in ``LOGGING``."""
 
-from __future__ import annotations
-
 import logging
 
 from django_belay.engine.run import current_run

@@ -4,8 +4,6 @@
 The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal

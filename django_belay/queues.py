@@ -5,8 +5,6 @@ options, but only django_belay workers observe pauses. Each function has an asyn
 ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

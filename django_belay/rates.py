@@ -5,8 +5,6 @@ key. With django-tenants, it belongs to the current schema. Each function has an
 An unknown cap and an invalid key or amount raise ``InvalidInput``.
 """
 
-from __future__ import annotations
-
 from datetime import date, datetime
 
 from django_belay import conf

@@ -4,8 +4,6 @@ Add ``"django_belay.routers.BelayRouter"`` to ``DATABASE_ROUTERS`` when ``"datab
 ``BELAY["STORAGE"]["OPTIONS"]`` is not ``"default"``. With the journal it is installed automatically.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_belay import conf

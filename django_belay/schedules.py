@@ -6,8 +6,6 @@ without a restart. Each scheduled time, called a slot, enqueues one job however 
 An unknown schedule name raises ``InvalidCron``. Each function has an async variant with an ``a`` prefix.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

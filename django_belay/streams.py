@@ -4,8 +4,6 @@ The iterators poll, more often while events are arriving, until the job has fini
 have been read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator

@@ -10,8 +10,6 @@ one that has continued for another customer is never cancelled or erased here. O
 A job that a tagged job has merely enqueued is never cancelled either. It is erased once it needs no retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, islice

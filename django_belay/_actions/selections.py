@@ -1,7 +1,5 @@
 """Work through a selection. A plan runs the same code as an execution, but against a ``Forecast``."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What an interface asks for, and what it gets back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field

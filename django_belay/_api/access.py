@@ -4,8 +4,6 @@ A permission covers the jobs of all tenants of django-tenants, so it counts only
 that ``TRUSTED_SCHEMAS`` lists.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

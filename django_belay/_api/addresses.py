@@ -1,7 +1,5 @@
 """Find the jobs that hold the caller's keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Django's admin log, which records who acted on a job but holds no payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Build the ``a``-prefixed async variants of public functions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any

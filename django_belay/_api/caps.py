@@ -1,7 +1,5 @@
 """Check the name and the key with which a caller addresses a cap."""
 
-from __future__ import annotations
-
 from enum import Enum
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Read, control and signal jobs by ID. ``django_belay.client`` describes ``join``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Validate schedules and build their jobs (§8.5). Schedules from every source are ``CronRow`` objects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Import the modules that define jobs, and find those that a worker does not import."""
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

@@ -1,7 +1,5 @@
 """Let an operator resume one job past its divergence. See ``records.acceptance``."""
 
-from __future__ import annotations
-
 from django_belay import conf
 from django_belay._api import control, reach
 from django_belay.contract import envelope

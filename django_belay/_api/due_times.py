@@ -1,7 +1,5 @@
 """Turn the time that a caller gives for rescheduling, or for a new deadline, into its stored form."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

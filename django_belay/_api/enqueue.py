@@ -1,7 +1,5 @@
 """Build job rows from arguments and options, and insert them in the caller's transaction."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress

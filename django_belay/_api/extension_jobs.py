@@ -1,7 +1,5 @@
 """Look up the extension that runs a job."""
 
-from __future__ import annotations
-
 from django_belay.extensions import Extension
 from django_belay.registry import registry
 

@@ -1,7 +1,5 @@
 """Enqueue a copy of a job with the first part of its step history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Store a reference to a Django form, its initial values and its cleaned data, as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import time, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Localized formatting of numbers and durations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 from decimal import Decimal

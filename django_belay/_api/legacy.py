@@ -1,7 +1,5 @@
 """Handle the cancel reasons that earlier releases wrote to Django's admin log, and their jobs with ``Shared`` keys."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

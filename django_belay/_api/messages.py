@@ -1,7 +1,5 @@
 """Send messages to jobs and wait for their replies."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

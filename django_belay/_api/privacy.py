@@ -4,8 +4,6 @@ An argument is *sensitive* if ``@sensitive_variables`` on the job's function nam
 display. Never store one, or use it as the initial value of a form.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final

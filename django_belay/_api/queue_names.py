@@ -1,7 +1,5 @@
 """Find the known queue names, and warn about misspelled ones."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from django.utils.translation import gettext as _

@@ -1,7 +1,5 @@
 """The ``rate``, ``rate_key`` and ``estimate`` options of ``@step``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from inspect import Parameter, Signature
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """Replay a job on the caller's connections, in transactions that are rolled back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Wait for a job's result by polling. Notifications shorten the delay between polls (§9, §10)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The parts of the API that need the code that runs jobs. Other modules reach them through ``boundary.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from time import monotonic

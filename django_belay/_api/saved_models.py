@@ -5,8 +5,6 @@ first pass, until it leaves out the sleep. So does an enqueue in front of the lo
 a ``save()`` that enqueues is taken to be new.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Collection
 from typing import Any

@@ -4,8 +4,6 @@ Django sets the prefix only in the main thread's context, and every run has its 
 for example in a receiver of ``job_started``, takes precedence. See ``records/run_rules.py`` for jobs that saw no prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """Find the limits that apply to a call of a step, and its estimate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """An operator's actions on the rate limits of steps, and their part in the statistics of queues."""
 
-from __future__ import annotations
-
 from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidInput, Unavailable

@@ -1,7 +1,5 @@
 """Turn the tags that a caller searches for into the digests that jobs have."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import date
 from decimal import Decimal

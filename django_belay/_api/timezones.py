@@ -6,8 +6,6 @@ goes through ``to_utc()`` before it is compared, subtracted or passed to the sto
 aware times in every project.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import overload
 

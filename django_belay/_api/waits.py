@@ -1,7 +1,5 @@
 """Find out what a parked job is waiting for."""
 
-from __future__ import annotations
-
 from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL

@@ -1,7 +1,5 @@
 """Make Django treat a connection that is in a test's transaction as being in autocommit mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

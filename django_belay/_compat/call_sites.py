@@ -4,8 +4,6 @@ The descriptions are stored, so they must be the same for every layout of the so
 They are read from the loaded code, because a deployment may have replaced the source file.
 """
 
-from __future__ import annotations
-
 import dis
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

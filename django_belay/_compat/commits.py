@@ -1,7 +1,5 @@
 """A hook before a commit, which Django lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The state that Django and asgiref keep in context variables: cache clients, connections and other data."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar

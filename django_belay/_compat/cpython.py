@@ -1,7 +1,5 @@
 """The uses of CPython's private APIs, and the patches of its standard library."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import ctypes
@@ -15,7 +13,6 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from multiprocessing.process import BaseProcess
 from pkgutil import resolve_name
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, NoReturn
@@ -64,6 +61,8 @@ def discard_sent_exception(thread_id: int) -> None:
 
 def patch_program_starters(*, popen_init: Any, process_start: Any, system: Any) -> None:
     """Replace the functions through which a job starts a program."""
+    from multiprocessing.process import BaseProcess  # Web processes don't need it.
+
     system.__module__ = "os"  # Where pickle finds it.
     subprocess.Popen.__init__ = popen_init  # type: ignore[method-assign]
     BaseProcess.start = process_start  # type: ignore[method-assign]
@@ -171,7 +170,7 @@ def is_executor_thread(thread: threading.Thread) -> bool:
     return getattr(getattr(thread, "_target", None), "__module__", None) == "concurrent.futures.thread"
 
 
-def is_executor_process(process: BaseProcess) -> bool:
+def is_executor_process(process: object) -> bool:
     """Return whether a process that has not started yet belongs to a ``ProcessPoolExecutor``."""
     return getattr(getattr(process, "_target", None), "__module__", None) == "concurrent.futures.process"
 

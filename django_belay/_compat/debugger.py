@@ -1,7 +1,5 @@
 """The uses of ``pdb``'s internals."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ Other modules rely only on the interface that Django shares with third-party dat
 connection's ``settings_dict``, ``in_atomic_block`` and ``ensure_connection()``.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from bisect import bisect_left

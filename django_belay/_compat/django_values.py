@@ -3,8 +3,6 @@
 Step histories store hashes of the results, so changing a result breaks unfinished jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, ValuesView
 from contextlib import nullcontext, suppress
 from decimal import ROUND_HALF_EVEN, ROUND_HALF_UP, Decimal

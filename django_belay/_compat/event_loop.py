@@ -1,7 +1,5 @@
 """The uses of asyncio's private APIs, which show whether the tasks of a job can continue."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

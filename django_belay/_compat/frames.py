@@ -3,8 +3,6 @@
 A frame that holds its own exception, in a variable, a future or a task, forms a reference cycle.
 """
 
-from __future__ import annotations
-
 import gc
 import traceback
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Read the lazy imports of Python 3.15, which stand in a module's namespace until its code first uses them."""
 
-from __future__ import annotations
-
 import sys
 import types
 from typing import Any

@@ -1,7 +1,5 @@
 """Change a psycopg pool in place. Django's can't be replaced, because the project may hold a reference to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Django turns prepared statements off, so a project may run ``DISCARD ALL``, for 
 prepares its own statements on that connection, and psycopg would keep using their names.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

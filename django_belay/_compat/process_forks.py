@@ -1,7 +1,5 @@
 """The internals of CPython that separate a fork's own objects from those that it inherited."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import multiprocessing.process

@@ -1,7 +1,5 @@
 """The use of ``prometheus_client``'s internals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The uses of psycopg's private and undocumented APIs."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Generator, Sequence

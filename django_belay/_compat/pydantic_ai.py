@@ -1,7 +1,5 @@
 """Internals of Pydantic AI, with which its own durable engines record a tool's changes to the agent run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic_ai import RunContext

@@ -22,8 +22,6 @@ Stopping the search early leaves references uncounted, so it can only make a pri
 A variable in this module that holds an explored object is a reference too. Keep IDs instead.
 """
 
-from __future__ import annotations
-
 import gc
 import heapq
 import sys

@@ -1,7 +1,5 @@
 """Read the marks of Django's ``@sensitive_variables``, which has no public API for that."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from traceback import walk_stack

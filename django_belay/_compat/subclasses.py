@@ -1,7 +1,5 @@
 """Learn of a class's new subclasses, and change the class of an exception that is being raised."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

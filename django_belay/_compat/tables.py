@@ -1,7 +1,5 @@
 """Sample the cells of NumPy's arrays, pandas's frames and openpyxl's workbooks, which keep them in no public attribute."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from itertools import islice
 from typing import Any

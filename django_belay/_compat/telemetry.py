@@ -1,7 +1,5 @@
 """Internals of Sentry and OpenTelemetry, such as the last flush for a fork that skips their exit handlers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The ways to give a function to a pool's thread, other than ``ThreadPoolExecutor.submit()``."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

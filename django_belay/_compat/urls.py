@@ -1,7 +1,5 @@
 """The script prefix, which Django keeps for each context, and the URLs of files, which it caches for the whole process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Context
 from functools import cache, partial

@@ -3,8 +3,6 @@
 The pages read through the models and make all changes through the client API.
 """
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, WorkflowList

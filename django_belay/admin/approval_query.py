@@ -1,7 +1,5 @@
 """Finding the jobs that wait for an approval, in bounded time."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.db.models import Exists, OuterRef, Q

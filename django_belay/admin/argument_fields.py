@@ -1,7 +1,5 @@
 """Form fields for a job's arguments, chosen by their annotations."""
 
-from __future__ import annotations
-
 import json
 import types
 import typing

@@ -1,7 +1,5 @@
 """The base class and permission checks shared by all admin pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from typing import Any, ClassVar, Final

@@ -1,7 +1,5 @@
 """Display of the entries in a job's ``errors`` column, including entries written by other SDKs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

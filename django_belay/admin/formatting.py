@@ -1,7 +1,5 @@
 """Localized formatting of numbers, durations, timestamps and status badges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reading and writing the admin log entries of jobs, queues and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final

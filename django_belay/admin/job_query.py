@@ -4,8 +4,6 @@ One index returns jobs in ID order for any combination of state, queue and kind.
 workflow, schedule, unique key or tag. All other filters require a scan, which covers a limited number of rows.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

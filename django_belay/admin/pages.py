@@ -1,7 +1,5 @@
 """The modules that build the pages, and the types in annotations. ``ModelAdmin`` classes use ``boundary.py``."""
 
-from __future__ import annotations
-
 from django_belay.queues import QueueInfo
 from django_belay.schedules import Schedule
 

@@ -1,7 +1,5 @@
 """Decoding, truncating and sanitizing payloads for display."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The ``ModelAdmin`` classes that add one page each. Their methods call the modules that build the pages."""
 
-from __future__ import annotations
-
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path

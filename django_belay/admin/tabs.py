@@ -1,7 +1,5 @@
 """The counts on the navigation tabs. Every page shows them, so each is one small query."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

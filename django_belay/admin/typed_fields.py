@@ -1,7 +1,5 @@
 """Form fields that read typed text with the same parser as the commands and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for building admin URLs and links."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps

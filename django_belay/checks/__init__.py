@@ -3,8 +3,6 @@
 Check ids are stable. E001 to E005, E008, E010 and E012 are detected by ``django_belay.conf``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress

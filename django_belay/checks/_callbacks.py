@@ -1,7 +1,5 @@
 """Checks that the project's handlers and callable options accept the arguments that they will get."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that no decorator wraps a job function. Workers call the function that ``@job`` received."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Checks for projects that used psycopg2. Installing this package adds psycopg 3, which Django prefers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.util import find_spec
 

@@ -1,7 +1,5 @@
 """System checks for the journal backend. None of them opens the store."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks that a django-tenants project keeps its jobs in the public schema, where workers look for them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from django.apps import apps

@@ -91,7 +91,7 @@ def _read_directory(options: Section, key: str, default: str) -> str:
     return str(directory or default)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class PostgresOptions:
     """``STORAGE["OPTIONS"]`` for the PostgreSQL backend. Durations are in seconds."""
 
@@ -103,7 +103,7 @@ class PostgresOptions:
     connect_timeout: float = setting(10.0, Section.seconds, minimum=1.0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class JournalOptions:
     """``STORAGE["OPTIONS"]`` for the journal backend."""
 
@@ -133,7 +133,7 @@ class JournalOptions:
         return ReadBudgets(values=values, deadline_s=self.open_timeout)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class Settings(BaseSettings):
     """The parsed ``BELAY`` setting, with defaults applied."""
 

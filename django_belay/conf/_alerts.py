@@ -1,7 +1,5 @@
 """Parsing and validation of ``BELAY["ALERTS"]``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 
@@ -26,7 +24,7 @@ def _default_site_url() -> str | None:
     return next((f"https://{domain}{settings.FORCE_SCRIPT_NAME or ''}" for domain in domains), None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class AlertSettings:
     """The options of alerts. Without a handler, they are mailed to ``ADMINS``."""
 

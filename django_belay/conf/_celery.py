@@ -1,7 +1,5 @@
 """Parsing and validation of ``BELAY["CELERY"]``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 
@@ -26,7 +24,7 @@ def _read_patterns(section: Section, key: str, default: tuple[str, ...]) -> tupl
     return section.names(key, default, hint=hint, kinds=(list, tuple, set))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class CelerySettings:
     """The options of the Celery bridge. ``None`` derives a value from Celery's own configuration."""
 

@@ -1,7 +1,5 @@
 """The location of the journal in a SQLite project that does not set ``BELAY["STORAGE"]``."""
 
-from __future__ import annotations
-
 import os
 from typing import Literal
 from urllib.parse import unquote, urlsplit

@@ -4,8 +4,6 @@
 exception's module may be the one that imports the task. Its options therefore hold a stand-in for each path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from operator import attrgetter

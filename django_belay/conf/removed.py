@@ -1,7 +1,5 @@
 """The settings that no longer exist. One that asks for today's behavior is ignored, and any other is an error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 ``capture_schema()`` is the first ``META`` function of a project that uses it. ``job_schemas.py`` has its middleware.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

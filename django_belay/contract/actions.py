@@ -4,8 +4,6 @@ Each class describes one action, and its fields are the action's parameters. The
 class name and the fields. See ``storage.journal.store.layouts`` before you change either.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -276,6 +274,8 @@ class Reschedule(Update):
 
 @dataclass(frozen=True, kw_only=True)
 class Move(Update):
+    """Give a job another queue, another priority or both."""
+
     name = "move"
     verb = "moving"
     summary = "Change the queue or priority of jobs that are not running."

@@ -4,8 +4,6 @@ PostgreSQL evaluates the same rules in ``_admit.sql``, so that a queue's lock is
 held across a round trip. A property test compares the two.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Delays for job retries, unknown job kinds and polling loops."""
 
-from __future__ import annotations
-
 import random
 from datetime import timedelta
 

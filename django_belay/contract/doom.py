@@ -1,7 +1,5 @@
 """Recognize the workflow jobs that were cancelled because a dependency did not succeed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay.contract.job import Job

@@ -4,8 +4,6 @@ An envelope that starts with byte 131 uses the Erlang external term format, whic
 Any other envelope is UTF-8 JSON, which this package writes.
 """
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 These functions must never raise, because that would prevent the job's failure from being recorded.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

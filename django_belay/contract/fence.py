@@ -1,7 +1,5 @@
 """Fencing checks, which stop a stale attempt from overwriting a job that was claimed again (§6, §7)."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Protocol
 

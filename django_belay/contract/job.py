@@ -1,7 +1,5 @@
 """Python records for the rows of the contract's tables (§3)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -18,8 +18,6 @@ set           array, in a stable order
 ============  ======================================================
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -4,8 +4,6 @@ orjson reserves about eight times a string's length, and crashes the process if 
 measure a value first. For plain data, that replaces the parsing with which ``json_value`` checks orjson's output.
 """
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import Iterable

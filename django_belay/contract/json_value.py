@@ -8,8 +8,6 @@ Error messages include paths and types but never values, because inputs may be s
 saved in ``belay_jobs.errors``.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import math
@@ -56,7 +54,6 @@ _BRACKET_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 _MAX_PATH = 200
 _IDENTIFIER = re.compile(r"[A-Za-z_]\w{0,79}", re.ASCII)
-_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class JsonError(BelayError, ValueError):
@@ -278,7 +275,7 @@ def _normalize_string(value: str, rules: JsonRules, label: str = "string") -> st
             f"the {label} contains a NUL character at position {position}, which PostgreSQL cannot store. "
             "Remove it, or encode binary data as base64."
         )
-    if not value.isascii() and (match := _SURROGATE.search(value)):
+    if not value.isascii() and (match := re.search("[\ud800-\udfff]", value)):
         raise JsonError(
             f"the {label} contains a lone surrogate (U+{ord(match[0]):04X}) at position {match.start()}, "
             "which is not valid Unicode. Decode the text with errors='replace', or pass it as base64."

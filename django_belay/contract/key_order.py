@@ -1,7 +1,5 @@
 """The order of an object's keys. ``jsonb`` sorts them by length and then by bytes, and the journal only by bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """Step costs and job budgets. The API takes dollars, which are stored as integer micro-dollars (§2)."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation

@@ -1,7 +1,5 @@
 """Names of locks, signal scopes, channels and reserved steps. Most must be identical in every Belay SDK."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encode, decode and throttle the notifications that wake workers and waiting clients (§9.2)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The possible outcomes of an attempt, and the changes each makes to the job's row (§7)."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass

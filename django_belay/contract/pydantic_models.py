@@ -4,8 +4,6 @@ Pydantic is optional, so it is imported only once one of its classes is in use. 
 values, so they are neither quoted nor chained.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Mapping

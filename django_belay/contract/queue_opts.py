@@ -3,8 +3,6 @@
 Other SDKs also write to the table, so parsing never raises and an invalid option does not affect the others.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

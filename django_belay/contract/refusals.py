@@ -4,8 +4,6 @@ An error's class is not enough, because ``InvalidInput`` can also mean that a st
 deployment may fix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sized
 from itertools import islice
 from typing import Final

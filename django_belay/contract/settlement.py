@@ -1,7 +1,5 @@
 """Workflow settlement: release or cancel held jobs as their dependencies finish (§8.3)."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass

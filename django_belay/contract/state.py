@@ -1,7 +1,5 @@
 """Job states (§4)."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, get_args
 
 State = Literal["ready", "running", "awaiting", "held", "paused", "succeeded", "failed", "cancelled"]

@@ -5,8 +5,6 @@ exceptions. A traceback that is too long is therefore split into frames and the 
 are kept in order of importance for as long as they fit. A line such as ``[12 lines omitted]`` marks each gap.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Column changes for jobs that are not running: wake, release and doom."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """Unique keys that deduplicate jobs within a time window (§5.2)."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Checks for the names, texts, numbers and payloads that callers pass to the public API."""
 
-from __future__ import annotations
-
 import re
 import reprlib
 from collections.abc import Callable

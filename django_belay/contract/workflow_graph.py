@@ -1,7 +1,5 @@
 """Validate a workflow's dependency graph and sort its members (§8.3)."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

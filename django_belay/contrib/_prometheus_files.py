@@ -5,8 +5,6 @@ that every later scrape has to read. Instead, a process takes the first free nam
 the counters stored under it. It holds the name with a file lock, which is released even if it is killed.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 from contextlib import suppress

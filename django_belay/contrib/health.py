@@ -5,8 +5,6 @@ path("health/jobs/", health, {"token": os.environ["MONITOR_TOKEN"]})
 ```
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from django.db import transaction

@@ -10,8 +10,6 @@ BELAY = {
 ```
 """
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress

@@ -7,8 +7,6 @@ path("metrics/jobs/", metrics, {"token": os.environ["MONITOR_TOKEN"]})
 If the project already has a metrics endpoint, add `BelayCollector` to its registry instead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ path("jobs/<int:job_id>/events/", event_stream, {"permission": "shop.follow_job"
 ```
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """Open a PostgreSQL connection through the project's database backend, for the storage's own use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy

@@ -4,8 +4,6 @@ A database is identified by the times at which its migrations were applied. Copi
 them with the original, and a recreated database shares none. Nothing is written to the database.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store a saved model instance as a reference to its row."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.apps import apps

@@ -3,8 +3,6 @@
 The statements that set ``jit`` bypass Django's cursor, so they don't affect query counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any

@@ -15,8 +15,6 @@ For example, without an outbox::
     # The commit hook has now inserted the job, and updated the result that the handle reads.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -5,8 +5,6 @@ of each operation. With ``dedicated_owner``, every process waits for ``belay_jou
 See :mod:`django_belay.db.store_client` for how the policies in this module are used.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Give up connections during long waits, above all those of Django's pool (``OPTIONS["pool"]``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

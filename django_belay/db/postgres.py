@@ -4,8 +4,6 @@ The client runs its statements through the caller's Django connection, so they j
 and appear in ``assertNumQueries()`` and the query log. Workers use a separate connection pool.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

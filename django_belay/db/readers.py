@@ -4,8 +4,6 @@ Under ASGI, ``sync_to_async()`` gives each request its own thread, whose connect
 A stream instead reads in one of these threads, which keeps its connections until its last stream has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """The storage that ``drain()`` uses inside a test's transaction, which no other connection can see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import count

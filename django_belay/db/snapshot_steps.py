@@ -1,7 +1,5 @@
 """Record a step in a REPEATABLE READ or SERIALIZABLE transaction on the database that has the jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Hand a step's ``on_commit()`` callbacks to the engine. The step is recorded by then, so no retry repeats them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_belay._compat.django import (

@@ -1,7 +1,5 @@
 """Watch the transactions that are open around a step, so that it is recorded only if they commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, cast

@@ -18,8 +18,6 @@ For example, ``StoreClient(OpenPerCall(options)).list_jobs(jobs, limit=500)`` op
 as it needs and closes the store again. A call is always run whole, on one store.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager

@@ -3,12 +3,8 @@
 The processes of a parallel run may be terminated or skip ``atexit``, so the main process cleans up for them.
 """
 
-from __future__ import annotations
-
 import multiprocessing
-import os
 import shutil
-import sys
 import tempfile
 from hashlib import sha256
 from pathlib import Path
@@ -19,9 +15,9 @@ def create() -> Path:
     return Path(tempfile.mkdtemp(prefix=_prefix()))
 
 
-def remove_all(main_pid: int) -> None:
+def remove_all() -> None:
     """Remove the directories of the test run, if this is its main process."""
-    if "django.test" in sys.modules and os.getpid() == main_pid and not multiprocessing.parent_process():
+    if not multiprocessing.parent_process():
         for directory in Path(tempfile.gettempdir()).glob(f"{_prefix()}*"):
             shutil.rmtree(directory, ignore_errors=True)
 

@@ -4,8 +4,6 @@ It is created on first use, rolled back with the transactions of a ``TestCase``,
 The configured journal is never opened.
 """
 
-from __future__ import annotations
-
 import atexit
 import shutil
 from collections.abc import Callable, Sequence

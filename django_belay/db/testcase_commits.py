@@ -5,8 +5,6 @@ hook for that, so an execute wrapper watches for the release of the block's save
 is noticed at the next statement. A rollback discards the operations, like any other ``on_commit()`` callback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Detects the caller's open transactions on Django connections of any database vendor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context

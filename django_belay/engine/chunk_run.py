@@ -1,7 +1,5 @@
 """Group claimed jobs into chunks, each of which is handled by one call of the job function."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The source of the current time, which the engine and the client pass to the storage backend (§2)."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ tracks whether it is in job code, and holds a lock both to change that flag and 
 Outside job code, an interrupt stays pending until control next passes between the engine and the job.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

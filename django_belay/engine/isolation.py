@@ -3,8 +3,6 @@
 The rest is in ``engine/isolated/``. This module keeps its name because stored errors contain the path of ``ProcessDied``.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

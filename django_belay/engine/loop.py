@@ -1,7 +1,5 @@
 """Background threads that log errors and keep running."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

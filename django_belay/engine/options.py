@@ -2,8 +2,6 @@
 
 # ruff: noqa: RUF009 - setting() returns a dataclass field.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta, tzinfo
@@ -236,7 +234,7 @@ def _read_tags(root: Section, key: str, default: tuple[str, ...]) -> tuple[str, 
 
 
 # Only instances of subclasses are compared or displayed. Generating those methods here would slow down every start.
-@dataclass(slots=True, kw_only=True, frozen=True, repr=False, eq=False)
+@dataclass(kw_only=True, frozen=True, repr=False, eq=False)
 class BaseSettings:
     """The top-level settings, which both ``conf.Settings`` and ``WorkerOptions`` inherit.
 
@@ -320,7 +318,7 @@ class QueueOptions:
         return QueueOpts(limit=(self.min_limit or self.limit, self.limit), limits=self.limits)
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(kw_only=True, frozen=True, repr=False, eq=False)
 class WorkerOptions(BaseSettings):
     """The settings of a worker, with the callables imported and the command line applied.
 

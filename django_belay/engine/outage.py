@@ -1,7 +1,5 @@
 """Retry the storage operations of running jobs during an outage, or while the journal's disk is full."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Workers pick up changed rows at their next sync (§3). A worker started with ``-
 queues, and a concurrency given there overrides the row's. Other workers also serve every queue with a row.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

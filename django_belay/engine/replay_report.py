@@ -1,7 +1,5 @@
 """The result of replaying a job, as ``client.replay()`` returns it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 

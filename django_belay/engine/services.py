@@ -1,7 +1,5 @@
 """The dependencies that all jobs in a process share."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields

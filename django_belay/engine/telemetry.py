@@ -1,7 +1,5 @@
 """The engine's loggers and log fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The advice about a job. The admin turns it into buttons, and ``belay_jobs show`` and MCP into commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

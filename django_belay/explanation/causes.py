@@ -1,7 +1,5 @@
 """Find the calls and child jobs that would stop a retry or a fork again."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain
 from typing import Final

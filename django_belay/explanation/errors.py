@@ -1,7 +1,5 @@
 """Read a job's ``errors`` column, including entries written by other SDKs."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_belay import conf

@@ -1,7 +1,5 @@
 """The stored facts that explain a job's state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields

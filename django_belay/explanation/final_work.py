@@ -1,7 +1,5 @@
 """Keep the advice from forks that repeat final work, in the job or in its descendants. See ``records.final_work``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Explain a job that is frozen because its code doesn't match its step history, or by an accident."""
 
-from __future__ import annotations
-
 from django.utils.translation import gettext as _
 
 from django_belay._api.privacy import mask_exceptions

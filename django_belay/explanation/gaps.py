@@ -3,8 +3,6 @@
 No fork is offered. One from before the gap would repeat the atomic steps after it, and a later one would keep the gap.
 """
 
-from __future__ import annotations
-
 from django.utils.translation import gettext as _
 
 from django_belay.contract.actions import Retry

@@ -1,7 +1,5 @@
 """Tell a person who acts on one job why an action on a group would skip it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from django.utils.translation import gettext as _

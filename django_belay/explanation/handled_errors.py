@@ -1,7 +1,5 @@
 """Explain a job that is not retried, because its exception handler made durable calls."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

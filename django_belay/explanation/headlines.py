@@ -3,8 +3,6 @@
 ``StatusSummary`` writes the sentences, and the jobs share one ``Waits``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime

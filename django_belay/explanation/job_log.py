@@ -1,7 +1,5 @@
 """A job's log, as the admin and ``belay_jobs show`` present it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Why a queue or its workers do not let a job start."""
 
-from __future__ import annotations
-
 from django.utils.translation import gettext as _
 
 from django_belay import conf, queues

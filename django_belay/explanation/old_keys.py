@@ -1,7 +1,5 @@
 """Warn about calls without a result whose idempotency key a service may have forgotten. Repeating one could pay twice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import batched, chain, groupby, starmap

@@ -1,7 +1,5 @@
 """Decide how a failed or cancelled job can be finished. An action comes first only if it can work."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 

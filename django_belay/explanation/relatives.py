@@ -3,8 +3,6 @@
 The work of a job passes to its latest fork. That of a child job passes to an ancestor whose fork starts new children.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.utils.translation import gettext as _

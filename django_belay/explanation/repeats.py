@@ -1,7 +1,5 @@
 """List the work that a fork does again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read approval requests from the step history."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Describe how long a job is kept."""
 
-from __future__ import annotations
-
 from django.utils.translation import gettext as _
 
 from django_belay import conf

@@ -1,7 +1,5 @@
 """The states that people see, which tell the ready jobs that are not yet due apart."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

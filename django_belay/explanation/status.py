@@ -1,7 +1,5 @@
 """The sentences that say where a job is and why."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import cached_property

@@ -1,7 +1,5 @@
 """How names and timestamps appear in a sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

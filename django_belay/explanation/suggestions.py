@@ -1,7 +1,5 @@
 """What an operator can do next about a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_belay._api.timezones import to_utc

@@ -1,7 +1,5 @@
 """Read the end times of recorded sleeps and step backoffs."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

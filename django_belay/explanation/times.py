@@ -1,7 +1,5 @@
 """Read and format timestamps."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

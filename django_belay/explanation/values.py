@@ -1,7 +1,5 @@
 """Decode stored values within limits that suit a display."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_belay.contract.envelope import decode_or_opaque

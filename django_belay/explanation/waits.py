@@ -4,8 +4,6 @@ The workflow list explains many jobs at once, and a job's page explains one. Bot
 agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import cached_property, reduce

@@ -5,8 +5,6 @@ job is enqueued and converted back to their annotated types when it runs. Omitte
 they get the defaults of the code version that runs the job.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Build JSON codecs from type annotations."""
 
-from __future__ import annotations
-
 import collections.abc
 import dataclasses
 import os

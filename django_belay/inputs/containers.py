@@ -1,7 +1,5 @@
 """JSON codecs for lists, tuples, sets, dicts, dataclasses, Pydantic models, typed dicts and unions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import is_dataclass

@@ -5,8 +5,6 @@ iterator may change a value after it has yielded it, or the language in which a 
 therefore keeps copies, and pauses at an input that can't be copied both exactly and cheaply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The arguments that earlier releases passed to key functions. Stored jobs may hold the resulting keys."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ For example, ``{"rows": [{"to": 1, "at": 2}, {"to": 3, "at": 4}]}`` has the layo
 the first and the next two have the second, so the description is ``[[[0],[1,0]],[[0,1],[1,2]]]``.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The ``TypeCodec`` record, and JSON codecs for scalars, enums and literals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """The input of another framework's task, which holds the task's arguments as ``args`` and ``kwargs``."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from functools import cached_property

@@ -4,8 +4,6 @@ A description maps each offset, in seconds, to the zones of the values that have
 each value, with ``None`` for a fixed offset. For a meeting in Berlin in January, it is ``{"3600": ["Europe/Berlin"]}``.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from copy import copy

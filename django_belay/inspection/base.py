@@ -4,8 +4,6 @@ Until the journal owner creates the index, queries see empty tables. ``atomic()`
 because nothing is written and a long-lived snapshot would block checkpoints of the index.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ If ``DATABASES`` has no entry for the index, each thread creates its connection 
 iterates over ``DATABASES`` (backup tools, test runners) does not see it, and tests need not declare it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """PostgreSQL's ``jsonb @>`` operator for SQLite, used by the ``contains`` and ``contained_by`` lookups."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

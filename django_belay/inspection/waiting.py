@@ -1,7 +1,5 @@
 """Read-after-write consistency for the models on the journal backend."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 as text are therefore converted in ``handle()``, with ``parse()``.
 """
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import io

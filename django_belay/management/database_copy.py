@@ -10,8 +10,6 @@ The copy is written under a hidden name, and is renamed just before the journal'
 has the copy's digest, which ties the two together, and the original's mode, because a backup is always private.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

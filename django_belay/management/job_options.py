@@ -1,7 +1,5 @@
 """The arguments that ``belay_enqueue`` and ``belay_cron put`` share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

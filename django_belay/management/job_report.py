@@ -1,7 +1,5 @@
 """The text output of ``belay_jobs show``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any

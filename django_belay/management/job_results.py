@@ -1,7 +1,5 @@
 """Format what an action of ``belay_jobs`` did to each job."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple

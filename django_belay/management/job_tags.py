@@ -1,7 +1,5 @@
 """The parts of ``belay_jobs`` that deal with tags: ``--tag``, ``tag`` and ``erase --tag``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from io import StringIO
 from typing import Any, Final

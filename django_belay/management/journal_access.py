@@ -3,8 +3,6 @@
 Both locks here are on directories. They are released if their holder is killed.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """The implementation of ``belay_journal serve``, a journal owner that runs no jobs."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """A job's log in the output of ``belay_jobs show``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC
 from typing import Any

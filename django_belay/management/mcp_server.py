@@ -1,7 +1,5 @@
 """The tools of ``belay_mcp``. Their docstrings are the descriptions that the model reads."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

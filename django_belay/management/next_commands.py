@@ -1,7 +1,5 @@
 """Turn the advice about a job into commands, for ``belay_jobs show`` and MCP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The base class and output formatting of the management commands."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """A single-line progress bar for terminals."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Reserve standard output for the protocol of ``belay_mcp``. Anything else that is written goes to standard error."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

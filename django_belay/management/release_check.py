@@ -1,7 +1,5 @@
 """Check every unfinished job and pending compensation against the current code, for ``belay_replay --unfinished``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The commands run in subprocesses, so this process survives code that cannot be imported.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -6,8 +6,6 @@ that calls ``django.setup()``. That is not the first choice, because a program m
 file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import runpy

@@ -1,7 +1,5 @@
 """A subprocess runs its parent's program again to set Django up. This hook then stops that program."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """The implementation of ``belay_journal export`` and ``import``, which move data between backends."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Keep the order of a job's keys when it moves to the other storage backend. See ``records/run_rules.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_belay.contract.key_order import is_in_order, sort_as_journal, sort_as_jsonb

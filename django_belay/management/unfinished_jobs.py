@@ -1,7 +1,5 @@
 """Reports jobs that outlived their rows, at the end of Django's ``migrate`` and ``flush`` commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Shows a worker's log on the console unless the project has configured logging for it."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """The migration operation that runs the packaged DDL."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ invalid or has more than one plausible meaning. Given a ``warn`` callback, a fun
 ambiguities to it and continues.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

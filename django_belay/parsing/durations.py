@@ -3,8 +3,6 @@
 A duration is a number of seconds, a ``timedelta`` or text such as ``"5m"``.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from datetime import timedelta

@@ -7,8 +7,6 @@ The output of another program may have columns, such as an attempt, a count or a
 ID on each line, or be a single line like ``1 2`` or ``1, 2``.
 """
 
-from __future__ import annotations
-
 import re
 
 from django_belay.parsing import ParseError, clean, decode_text, parse_id, parse_list

@@ -5,8 +5,6 @@ People paste from the job list, an error message, a file manager or a chat. For 
 searched for both as it is and without its escapes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Send new problems and recoveries to ``ADMINS`` or to the project's handler."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import threading

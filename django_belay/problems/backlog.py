@@ -1,7 +1,5 @@
 """Find the backlog that more workers can reduce: the due jobs that no pause or limit of their queue holds back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from datetime import datetime

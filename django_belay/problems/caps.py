@@ -1,7 +1,5 @@
 """List the usage of a cap's keys, for the admin and ``belay_rate``."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import date
 

@@ -1,7 +1,5 @@
 """Tell from step histories whether jobs have run under two versions of the code, so that a rollback cannot suit all."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Find the kinds of jobs that have failed or keep failing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """Report the jobs that are frozen because their code doesn't match their step history, or by an accident."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read the times that 1.2 stored for the jobs that wait for a step's rate limit."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final
 

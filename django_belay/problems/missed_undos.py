@@ -1,7 +1,5 @@
 """Report each aborted job whose compensations may have missed some of its work."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime

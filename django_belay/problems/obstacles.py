@@ -3,8 +3,6 @@
 The problems, the overview, ``belay_stats`` and the pages of queues and jobs all use these sentences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final

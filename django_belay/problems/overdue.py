@@ -1,7 +1,5 @@
 """Report the jobs whose deadline has passed, but that are frozen or have no worker to cancel them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Read how much of each rate limit is in use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 

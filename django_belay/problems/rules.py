@@ -1,7 +1,5 @@
 """The rules that decide what counts as a problem."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from datetime import UTC, timedelta
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Describe the holder of PostgreSQL's oldest snapshot, which keeps vacuum from removing newer dead rows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

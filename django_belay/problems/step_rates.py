@@ -1,7 +1,5 @@
 """Read the current use of the limits in ``RATES``, for the admin and ``belay_stats``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ For example, ``failing:shop.payout`` is announced while its jobs are retrying, a
 The failures that follow belong to the same stage, until an hour passes without one or all have been dealt with.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, replace

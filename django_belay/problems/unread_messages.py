@@ -1,7 +1,5 @@
 """Find the jobs that have succeeded without reading a message that was sent to them."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final, NamedTuple
 

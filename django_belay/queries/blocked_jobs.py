@@ -1,7 +1,5 @@
 """Find the jobs that wait for jobs that a mismatch or an accident has frozen."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple

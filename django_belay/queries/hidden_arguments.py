@@ -1,7 +1,5 @@
 """Keep searches and filters from matching the arguments that ``_api.privacy`` masks, which would let them be guessed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Read roll-ups for arbitrary time ranges, for the admin's history page."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Count the jobs of a partitioned queue's busiest keys. Keys are part of the jobs' payloads."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Query expressions that read the last entry of a job's ``errors`` on both storage backends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import BooleanField, DateTimeField, Func, TextField

@@ -4,8 +4,6 @@ Django's ``icontains`` ignores the case of only ASCII letters on SQLite, and on 
 Its JSON lookups on SQLite round integers above 2**63, and miss keys that are not ASCII.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The query reads a limited number of the newest rows, so a result may cover less time than was requested.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

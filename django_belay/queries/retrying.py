@@ -1,7 +1,5 @@
 """Query expressions for the jobs that retry a step. ``engine/durable/calls/backoffs.py`` describes their records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import Case, F, IntegerField, JSONField, Q, When

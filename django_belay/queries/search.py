@@ -4,8 +4,6 @@ A search consists of terms that must all match. A term is ``name=value`` for a v
 error, or text in a job's names, input or last error. No index can serve either. Neither matches a sensitive argument.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import reduce

@@ -3,8 +3,6 @@
 ``match_tags()`` only checks a job. ``list_tagged()`` reads the index, and its IDs are the jobs to check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import and_

@@ -4,8 +4,6 @@ A divergence is identified by its difference, without the numbers of calls, as t
 reads the record only in ``StepRecords.diverge()``, so it has no effect on any other check of a run.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_belay.contract.outcome import DIFFERENCE, hash_difference

@@ -4,8 +4,6 @@ An approval is a ``@step`` call that waits for a signal named after the call. Th
 step keeps its first value, whereas a signal keeps its last.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The input stays as the contract defines it (§3), so other SDKs, keys and hashes
 in its ``meta`` either has none to see, is encrypted, or follows the older rules of ``run_rules.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

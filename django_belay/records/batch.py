@@ -1,7 +1,5 @@
 """The conventions by which the Belay SDKs store a batch's completion job in a workflow."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_belay.contract.job import JSON, Job

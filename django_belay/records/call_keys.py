@@ -5,8 +5,6 @@ moved or another call has that key. A ``KeyRecord`` says which call has a key, a
 before the key is used: in the declaration of the call's undo, or else on its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 

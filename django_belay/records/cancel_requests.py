@@ -4,8 +4,6 @@ They are written in the flag's transaction. Each names the attempt that it is fo
 a retry, whichever SDK makes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ A job's cleanup stops the children that it has waited for, but never undoes one 
 below it, so only those that are unfinished are reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile

@@ -7,8 +7,6 @@ is numbered by its entry in the job's ``errors``.
 Keep this module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and ``find_prunable.sql``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import takewhile

@@ -14,8 +14,6 @@ an effect, it adds a version that says ``Unfinished.IGNORE``. A crash before tha
 If a deployment moves an unfinished call, the declaration under its new name replaces the old one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from enum import StrEnum

@@ -10,8 +10,6 @@ Its step values, result, events and published value belong to the application, a
 ancestors, and the forks that kept the child's outcome, count as ancestors.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

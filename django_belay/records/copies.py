@@ -1,7 +1,5 @@
 """Which jobs hold a copy of another job's data: its ``on_failure`` jobs, its cleanup jobs and its forks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

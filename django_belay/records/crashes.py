@@ -1,7 +1,5 @@
 """Recognize the error entries of attempts that were stopped from outside."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay.contract.job import JSON

@@ -4,8 +4,6 @@ It is in the job's ``meta``, in milliseconds: ``{"at": 1800000900000, "after": 9
 given as a duration. Keep this module in sync with ``belay_x_jobs_deadline_idx.sql``.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

@@ -11,8 +11,6 @@ committed, it is merged into its key's waiting job or becomes that job. A key ha
 PostgreSQL applies the same rules in ``merge_calls.sql``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from datetime import datetime, timedelta

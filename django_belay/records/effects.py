@@ -1,7 +1,5 @@
 """The record of the enqueues, events, values and messages that a job made between two durable calls."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from django_belay.contract.job import JSON, Step

@@ -9,8 +9,6 @@ The hashes in a record are encrypted with it, so they confirm no guess and don't
 not, and must therefore never contain one. Anything without the marker is read as it is.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ An error entry keeps its class, its location and its other fields, so failures a
 ``$enc`` has the format of an input (§3), and holds the fields that were replaced or removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final

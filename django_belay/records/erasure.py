@@ -1,7 +1,5 @@
 """What replaces the payload and the names of an erased job. Keep this module in sync with ``erase_payload.sql``."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_belay.contract.json_value import json_text

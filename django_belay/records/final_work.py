@@ -1,7 +1,5 @@
 """Find the work that a job has made final by withdrawing its undo. Nothing undoes it, so a fork would do it twice."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import dropwhile
 

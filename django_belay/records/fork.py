@@ -1,7 +1,5 @@
 """Choose the records that a fork keeps from a job's step history."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ It is the value of the ``UNDONE`` step of a failed job, and of a ``HELD`` step o
 turns either into a ``FORCED`` step, which later runs read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Final

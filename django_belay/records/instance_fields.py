@@ -4,8 +4,6 @@ Instances are numbered in the order of the step's arguments. A field's values ar
 ``[first instance, count, value, increment]``, so the keys of a ``bulk_create()`` are just ``[[0, 1000, 501, 1]]``.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

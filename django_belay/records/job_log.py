@@ -1,7 +1,5 @@
 """The tail of a job's log, which is the payload of its ``$log`` signal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

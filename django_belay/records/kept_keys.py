@@ -9,8 +9,6 @@ Erasing a job replaces its key with the same digest, in its row. An insert looks
 Keep this module in sync with ``_kept_key.sql``, ``delete_jobs.sql`` and ``erase_payload.sql``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay.contract.job import JSON

@@ -4,8 +4,6 @@ The contract drops it as a duplicate (§5.2), although its work has not been don
 declared as shared. Otherwise it raises ``KeyConflict`` or, if no caller would see that, stores the job as failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Read the records of earlier releases."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

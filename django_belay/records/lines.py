@@ -11,8 +11,6 @@ key form a third kind of line (see :mod:`.succession`).
 Keep this module in sync with ``_first_in_line.sql``, ``_rank_in_line.sql`` and ``belay_x_jobs_line_idx.sql``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from datetime import datetime, timedelta

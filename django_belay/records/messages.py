@@ -6,8 +6,6 @@ ID, and becomes the unique key of its continuations. An unread message is a row 
 ``<prefix><message ID>``. Keep this module in sync with ``_last_job.sql``, ``_may_receive.sql`` and ``_has_continued.sql``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace

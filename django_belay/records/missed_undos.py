@@ -1,7 +1,5 @@
 """Describe the work of an aborted job that its compensations may miss or get wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find the calls without a result whose idempotency key a service may have forgotten. Repeating one could pay twice."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final

@@ -4,8 +4,6 @@ Budgets, deadlines, tags and replacing calls keep their state there. The caller 
 tagging can change it between two runs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay.contract.job import JSON

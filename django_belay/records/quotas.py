@@ -1,7 +1,5 @@
 """The quotas of the limits in ``RATES``, and the stored usage of those that are caps."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Final, Literal, TypeAlias, cast

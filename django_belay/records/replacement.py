@@ -4,8 +4,6 @@ A replacement is one transaction: it cancels the original, records ``REPLACED`` 
 The two jobs then share compensations as usual, so the original's cleanup undoes only the work that the fork runs again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ They are stored in signals, so that they never affect a replay. Each is a string
 prefix marks a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

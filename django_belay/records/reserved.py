@@ -5,8 +5,6 @@ gets their names from ``select()``. The manual's list of stored records is gener
 checks that no other module and no SQL statement uses a name that is missing here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from functools import cache, partial

@@ -10,8 +10,6 @@ Either way, a person says that nothing was undone. The retry renames the marker 
 so the compensations run again if the job is aborted again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final

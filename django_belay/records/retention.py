@@ -18,8 +18,6 @@ The sweeper dismisses the expired failures of tasks, and those beyond ``MAX_PROB
 ``is_needed()`` needs neither the registry nor a count, and a journal's next owner reaches the same result.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

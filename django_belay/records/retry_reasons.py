@@ -1,7 +1,5 @@
 """The reasons for which a retry or an unfreeze is refused, and for which an action on a group skips a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ the journal has the ``meta`` ``{"alice": 1, "bo": 2}``. Its first run sees ``bo`
 records ``$sharing:rules:jsonb``. If 1.4 started the job, there is no such record, so later runs still see ``alice`` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

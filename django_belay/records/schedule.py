@@ -3,8 +3,6 @@
 The two columns are unique together (§8.5), so only the first link has them. Later links have the values in ``meta``.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

@@ -5,8 +5,6 @@ the check in §8.2 applies to the total. If an ancestor has continued, its last 
 with ``find_prunable.sql`` and ``find_budget_stopped.sql``.
 """
 
-from __future__ import annotations
-
 from django_belay.contract.job import JSON, Job, RunStatus
 from django_belay.records.reserved import ANCESTORS_KEY, CLEANUP, SHARED_KEY, UNDOING_KEY
 

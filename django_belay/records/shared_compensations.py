@@ -10,8 +10,6 @@ whichever of them is aborted last. If one of them succeeds, they never run.
   ``OWNER`` record, in the oldest job's history, runs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import takewhile

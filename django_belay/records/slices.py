@@ -14,8 +14,6 @@ therefore needs no period, and other SDKs never consider such a row old.
 PostgreSQL evaluates the same rules in ``_share.sql`` and ``_rate_room.sql``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

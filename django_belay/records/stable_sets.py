@@ -4,8 +4,6 @@ The order of a built-in set of strings depends on the process's hash seed, so a 
 calls of its loop in another order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 

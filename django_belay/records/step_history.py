@@ -4,8 +4,6 @@ The contract identifies a step by its name alone (§8.2). A ``@step`` result, an
 is stored as ``{"$call": header, "value": value}``, where the header says which call the record belongs to.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping

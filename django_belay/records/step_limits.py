@@ -18,8 +18,6 @@ A job that parks gives up its ticket for a place in the limit's line (``records.
 PostgreSQL reads a ``Refusal`` in ``_limit_states.sql``, and repeats ``has_room()`` in ``take_step_unit.sql``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -15,8 +15,6 @@ parked. Any other waiter is deleted when it reaches the front, so cancelling a b
 Moving a job that has the time in ``IN_LINE`` makes it due, so that it joins again in its new place.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

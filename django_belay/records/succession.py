@@ -17,8 +17,6 @@ inherits its wait for job 1 and for that job's cleanup.
 Keep this module in sync with ``_predecessors.sql``, ``find_key_holder.sql`` and ``insert_jobs.sql``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

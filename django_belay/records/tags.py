@@ -12,8 +12,6 @@ A job that a tagged job has merely enqueued gets its digests with ``ENQUEUER_TAG
 value for. Only an erasure searches for those, and it never cancels such a job, which may be everyone's work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeAlias
 

@@ -4,8 +4,6 @@ North's signal to the scope ``order-1`` is stored in ``$tenant:north:order-1``. 
 a job of north looks in both scopes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from django_belay.contract.job import JSON

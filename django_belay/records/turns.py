@@ -5,8 +5,6 @@ weights of 1 and 3, the order is a, b, b, b, a. The clock shows the position of 
 it. A queue that had no work therefore saves up no turns. This is known as start-time fair queueing.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterator, Mapping
 

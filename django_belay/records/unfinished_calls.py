@@ -1,7 +1,5 @@
 """Find the calls of steps that started but have no result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from django_belay.contract.job import JSON, Step

@@ -6,8 +6,6 @@ retries those that failed by accident. Each of them gets such a record too, so i
 ancestors, because the same outage may have failed their other children.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Sequence
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Select the signals that move from a job to its continuation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

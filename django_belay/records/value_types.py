@@ -10,8 +10,6 @@ The value itself stays plain JSON. Its *types* are stored beside it, and have on
 For example, ``[Decimal(1), Decimal(2), None]`` is stored as ``["1", "2", null]`` with ``["list", ["Decimal", [0, 2]]]``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, time, timedelta

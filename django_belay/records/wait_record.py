@@ -10,8 +10,6 @@ sends, and the same transaction stores reserved signals that describe the wait:
 Neither names the scopes of the job's tenant, which follow from its schema. See ``tenancy``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -4,8 +4,6 @@ A row is a JSON object. Timestamps are ISO 8601 strings in UTC. Bytes are stored
 UTF-8, and as ``{"base64": ...}`` otherwise. IDs are preserved.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The first line holds the format, the version and each table's row count. The row
 :data:`~django_belay.storage.transfer.TABLES`. The last line holds the SHA-256 of all previous lines.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import json

@@ -4,8 +4,6 @@ Set ``TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}
 imports no models, because ``@task`` creates the backend at import time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Convert job rows to the ``TaskResult`` objects of ``django.tasks``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields

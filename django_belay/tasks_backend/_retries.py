@@ -3,8 +3,6 @@
 The row keeps its ``max_attempts``, which a crash and ``RetryAfter`` use.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Look inside the objects that a step is given, which would cost a worker too much."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_belay._compat import django_values

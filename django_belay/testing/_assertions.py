@@ -1,7 +1,5 @@
 """Assertions about enqueued jobs."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields

@@ -1,7 +1,5 @@
 """The test helpers as a mixin for Django test cases."""
 
-from __future__ import annotations
-
 import sys
 import unittest
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Run due jobs in the calling thread, as a worker would."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Empty the job tables after transactional tests. Django only flushes the tables of managed models."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

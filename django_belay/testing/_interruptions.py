@@ -1,7 +1,5 @@
 """Interrupt a job between its durable calls, and check that repeating its code changes nothing."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections import Counter

@@ -4,8 +4,6 @@ Django manages the job's transactions as usual, but a savepoint takes the place 
 moves the savepoint forward, and a rollback returns to it.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Callable, Iterator

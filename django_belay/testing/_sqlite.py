@@ -6,8 +6,6 @@ zero. The probe is such an insert, with a child row that raises an error when it
 searched, the answer would be slow but still right.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from uuid import uuid4

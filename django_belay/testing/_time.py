@@ -1,7 +1,5 @@
 """Simulate time, run schedules and override ``BELAY`` settings in tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Find the local variables that the rest of a job's code reads."""
 
-from __future__ import annotations
-
 import dis
 import re
 from collections import defaultdict

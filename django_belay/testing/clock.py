@@ -1,7 +1,5 @@
 """A simulated clock for tests."""
 
-from __future__ import annotations
-
 import threading
 from datetime import UTC, datetime
 

@@ -14,8 +14,6 @@ Each cluster has a directory with mode 0700 in the system's temporary directory:
 The kernel releases a killed process's locks, so the next start can detect and delete abandoned clusters.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """Find or start a PostgreSQL server for tests and demos. Messages and reprs never include passwords."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Stand in for a module that only some processes need."""
 
-from __future__ import annotations
-
 import datetime
 import time
 import uuid

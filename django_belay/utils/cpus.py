@@ -1,7 +1,5 @@
 """Count the CPUs that a process may use, for ``"PROCESSES": "auto"``."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

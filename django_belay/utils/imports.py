@@ -1,7 +1,5 @@
 """Integrate with a package that the project may import at any time, without paying for its import otherwise."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache

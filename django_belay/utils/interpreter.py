@@ -1,7 +1,5 @@
 """The Python interpreter and its options, for subprocesses."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Loggers that escape control characters, mask secrets in exceptions, and never raise."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

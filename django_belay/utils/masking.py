@@ -4,8 +4,6 @@ Exception messages often include connection strings or request headers, which wo
 the job and appear in backups and the admin.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Final

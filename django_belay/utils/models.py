@@ -1,7 +1,5 @@
 """Recognize a model instance without importing Django."""
 
-from __future__ import annotations
-
 
 def is_model(value: object) -> bool:
     cls = type(value)

@@ -1,7 +1,5 @@
 """Escape untrusted text for terminals and logs."""
 
-from __future__ import annotations
-
 
 def printable(text: str) -> str:
     """Escape non-printable characters, such as newlines, terminal controls and bidirectional overrides."""

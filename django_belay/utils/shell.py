@@ -1,7 +1,5 @@
 """Write names into the commands that Belay suggests, so that neither the shell nor ``argparse`` changes them."""
 
-from __future__ import annotations
-
 from django_belay._platform import processes
 
 

@@ -3,8 +3,6 @@
 A member with dependencies stays ``held`` until the transaction that finishes its last dependency.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Jobs bound to their arguments, for use as members of workflows and batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime

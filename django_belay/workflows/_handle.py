@@ -1,7 +1,5 @@
 """The insertion code, status and handle that workflows and batches share (§8.3)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

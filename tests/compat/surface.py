@@ -223,8 +223,8 @@ def _settings() -> Iterator[str]:
         "setting QUEUES": conf.QUEUE_KEYS,
         "setting CRONS": conf.CRON_KEYS,
         "setting CELERY": _celery.KEYS,
-        "setting STORAGE postgres": conf.PostgresOptions.__slots__,
-        "setting STORAGE journal": conf.JournalOptions.__slots__,
+        "setting STORAGE postgres": conf.PostgresOptions.__dataclass_fields__,
+        "setting STORAGE journal": conf.JournalOptions.__dataclass_fields__,
         "option @job": (*OF_THE_ROW, *OF_THE_CODE),
         "option using": OF_THE_ROW,
     }

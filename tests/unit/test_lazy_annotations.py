@@ -3,12 +3,16 @@
 They need no quotes, and ``inspect.signature()`` raises ``NameError`` for them.
 """
 
+import annotationlib
+import pkgutil
 import sys
 from datetime import date
-from types import ModuleType
+from importlib import import_module
+from types import FunctionType, ModuleType
 
 import pytest
 
+import django_belay
 from django_belay import Batch
 from django_belay.checks import check_belay
 from django_belay.engine.logs.failed_arguments import describe_arguments
@@ -103,3 +107,21 @@ def test_batch_callback_and_assertion(shop):
     batch = Batch(shop.summarise)
     batch.add(shop.index, period=shop.Period(date(2025, 1, 6)))
     assert_enqueued(shop.summarise, batch_id=batch.enqueue().id, periods=None)
+
+
+@pytest.mark.merge
+def test_own_annotations_can_be_evaluated() -> None:
+    """``inspect.signature()`` evaluates them, unless the module imports ``annotations`` from ``__future__``."""
+    left_out = ("django_belay._platform.", "django_belay.contrib.celery.beat_")
+    names = [found.name for found in pkgutil.walk_packages(django_belay.__path__, "django_belay.")]
+    failures = []
+    for name in (name for name in names if not name.startswith(left_out)):
+        members = list(vars(import_module(name)).values())
+        members += [each for cls in members if issubclass(type(cls), type) for each in vars(cls).values()]
+        for member in members:
+            if issubclass(type(member), FunctionType | type) and member.__module__ == name:
+                try:
+                    annotationlib.get_annotations(member)
+                except (NameError, TypeError) as error:
+                    failures.append(f"{name}.{member.__qualname__}: {error}")
+    assert failures == []

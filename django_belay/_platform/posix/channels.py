@@ -1,7 +1,5 @@
 """Socket pairs, and waiting on sockets."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

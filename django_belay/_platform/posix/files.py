@@ -3,8 +3,6 @@
 The journal's writer process loads this module on its own, so it may only import the standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

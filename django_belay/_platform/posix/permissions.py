@@ -1,7 +1,5 @@
 """Keeping other users of the machine out of a directory."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starting and stopping processes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

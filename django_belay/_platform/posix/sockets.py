@@ -1,7 +1,5 @@
 """Sockets between a journal's owner and its clients, which find it through a file in a private directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Sharing a command's terminal with its subprocesses."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

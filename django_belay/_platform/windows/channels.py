@@ -1,7 +1,5 @@
 """Socket pairs, and waiting on sockets."""
 
-from __future__ import annotations
-
 import math
 import select
 import socket

@@ -4,8 +4,6 @@ A directory's descriptor wraps a handle, and names are resolved against that han
 new entries inherit their directory's access rights.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import msvcrt

@@ -1,7 +1,5 @@
 """Keeping other users of the machine out of a directory. Files ignore their mode and inherit its access control list."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ Windows cannot send SIGTERM to another process, so a process that handles it wai
 environment variable stands in for the session. A watchdog runs this file as a script.
 """
 
-from __future__ import annotations
-
 import ctypes
 import msvcrt
 import os

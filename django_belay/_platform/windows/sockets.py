@@ -7,8 +7,6 @@ The file is valid only while the listener holds a lock. A stale or copied file t
 which would take two seconds to be refused.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

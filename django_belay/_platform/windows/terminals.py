@@ -1,7 +1,5 @@
 """Sharing a command's terminal with its subprocesses, which is not supported on Windows."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 

@@ -1,7 +1,5 @@
 """Find the approval decisions that a fork would reuse. Where that cannot be checked, assume that it would."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The admin actions on jobs, with their permissions, applicable states and messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

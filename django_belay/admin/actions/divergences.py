@@ -1,7 +1,5 @@
 """The confirmation with which a person accepts a job's divergence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

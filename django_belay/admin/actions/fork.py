@@ -1,7 +1,5 @@
 """The fork action, and its form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Forms shown on the confirmation pages of job actions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """The changelist's action menu, which Django's system checks read without any page being loaded."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.utils.translation import gettext_lazy as _

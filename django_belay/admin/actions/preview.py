@@ -1,7 +1,5 @@
 """The plan of an action, as its confirmation page shows it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final

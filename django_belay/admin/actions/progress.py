@@ -4,8 +4,6 @@ If the tab is closed or the server restarts, completed batches stay applied, and
 the rest.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import groupby, islice

@@ -1,7 +1,5 @@
 """The forms of the actions that run a job early or again: run now, unfreeze and the retries."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The replay action, which checks a job's current code against its step history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

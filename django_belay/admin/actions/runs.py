@@ -1,7 +1,5 @@
 """The selection and progress of an action, which its pages carry in a signed token."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace

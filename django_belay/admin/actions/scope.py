@@ -1,7 +1,5 @@
 """Selecting and counting the jobs that an action applies to."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

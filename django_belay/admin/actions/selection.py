@@ -1,7 +1,5 @@
 """Selections of failure groups, and plain descriptions of what a confirmation page acts on."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The jobs that an action skips, grouped by reason, in the words of the confirmation page and of the result."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

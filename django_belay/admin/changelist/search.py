@@ -4,8 +4,6 @@ The text is first tried as an identifier. If no job has it, it is split into ter
 ``name=value`` finds the jobs with that tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import reduce

@@ -1,7 +1,5 @@
 """The buttons on the job detail page, led by those that suit the job's state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The log section of the job detail page."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_belay import conf

@@ -1,7 +1,5 @@
 """The links on a job's detail page."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

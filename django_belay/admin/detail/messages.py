@@ -1,7 +1,5 @@
 """A job's unread messages and its replies. Both require the permission to view payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

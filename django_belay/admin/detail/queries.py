@@ -1,7 +1,5 @@
 """Queries for the job detail page. Their number does not grow with the job's history, and their results are bounded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

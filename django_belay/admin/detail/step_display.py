@@ -1,7 +1,5 @@
 """Readable descriptions of internal steps, such as ``$sleep:nap``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The summary of a job: its main fields, its related jobs and its raw columns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The rows of the timeline on the job detail page: steps, waits, attempts, related jobs and what was sent."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The layout of the timeline: when each record began and ended, which records share a row, and their bars."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Each node is placed in a column to the right of its dependencies, and each colum
 crossings. A cycle is drawn with one edge pointing backward.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Loading a workflow or a job tree as nodes and edges."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

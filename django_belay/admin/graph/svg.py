@@ -1,7 +1,5 @@
 """Converting a job graph to the boxes and paths of an SVG diagram."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

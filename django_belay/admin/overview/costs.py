@@ -1,7 +1,5 @@
 """The overview's costs. They come from the history, because pruning deletes steps."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime

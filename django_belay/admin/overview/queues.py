@@ -1,7 +1,5 @@
 """The overview's table of queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Final, NamedTuple

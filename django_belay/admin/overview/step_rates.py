@@ -1,7 +1,5 @@
 """The overview's table of the rate limits of steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final

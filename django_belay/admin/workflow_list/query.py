@@ -1,7 +1,5 @@
 """Reading a page of workflows, which exist only as the ``workflow_id`` of their members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

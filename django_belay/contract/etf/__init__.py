@@ -10,8 +10,6 @@ it. Atoms are never interned. Functions, process IDs, references and ports are s
 A term with no JSON equivalent is still read to the end, so that malformed data is reported as an error.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decode Erlang terms that are not containers, such as numbers, atoms and binaries."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Format Elixir's date, time and decimal structs as strings."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from decimal import Context, Decimal
 from typing import Any

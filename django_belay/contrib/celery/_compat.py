@@ -3,8 +3,6 @@
 The other modules only override methods: ``AMQP._create_task_sender()``, and those of a result backend.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Iterator

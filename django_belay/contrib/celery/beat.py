@@ -1,7 +1,5 @@
 """Describe the entries of a Celery app's scheduler as schedules, for the admin, commands and checks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A run is a slot of the schedule with the entry's name, stored atomically with it
 slots cannot: since when each entry has had its timing, and runs that enqueued no job.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

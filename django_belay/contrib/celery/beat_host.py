@@ -1,7 +1,5 @@
 """Run the project's Celery scheduler in the supervisor of one worker at a time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Import django-celery-beat's periodic tasks as stored schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta

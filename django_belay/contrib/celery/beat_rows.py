@@ -1,7 +1,5 @@
 """Read django-celery-beat's periodic tasks. Import this module only if that app is installed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Convert Celery's schedule objects to schedule expressions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

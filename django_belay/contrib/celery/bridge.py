@@ -1,7 +1,5 @@
 """Connect a Celery app to the job queue, and register its tasks as job kinds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Connections still reach the broker, because a project may have exchanges of its own there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Read from a task's request which other tasks belong to its chain or chord."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 

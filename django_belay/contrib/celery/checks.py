@@ -1,7 +1,5 @@
 """System checks that name the Celery options which the bridge does not honor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Revoke tasks and answer remote control commands without a broker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The running task, the link between a task ID and its job, and storage access inside or outside a task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Hand tasks to the worker that Celery's ``start_worker()`` and pytest fixtures embed in a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

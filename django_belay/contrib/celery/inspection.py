@@ -1,7 +1,5 @@
 """Build the replies of ``inspect()`` from heartbeats and jobs. The processes of a node are one worker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A Celery task message, and its stored form."""
 
-from __future__ import annotations
-
 import zlib
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, replace

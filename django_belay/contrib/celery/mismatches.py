@@ -1,7 +1,5 @@
 """Keep Celery from reporting a task as finished when a mismatch is about to freeze its job."""
 
-from __future__ import annotations
-
 from functools import wraps
 from typing import Any
 

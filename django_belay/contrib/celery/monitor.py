@@ -1,7 +1,5 @@
 """Enforce soft time limits, and terminate revoked tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Send what tasks print to a logger, as ``worker_redirect_stdouts`` asks. Other jobs keep their streams."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Decide when a process that runs tasks is replaced."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

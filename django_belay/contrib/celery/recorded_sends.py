@@ -3,8 +3,6 @@
 A canvas chooses the IDs of its tasks before it sends them. It is therefore recorded as a whole, with its result's IDs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

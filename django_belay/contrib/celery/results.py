@@ -4,8 +4,6 @@ A successful result is the result of the task's job, so it costs no extra write 
 Every other state is stored as a job signal, because it can change or can belong to a task that has no job.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """Map Celery's queues, priorities and retry limits to the options of a job."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

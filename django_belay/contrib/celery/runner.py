@@ -1,7 +1,5 @@
 """Run a Celery task in a job, and map its outcome to the job's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Enqueue Celery's messages as jobs."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

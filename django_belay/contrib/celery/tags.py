@@ -5,8 +5,6 @@ whole header, but is sent by its last task or by ``celery.chord_unlock``, depend
 a header therefore leaves its tags under the ID of its group.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The part of Celery's worker that a worker process, or the process of a task, takes over."""
 
-from __future__ import annotations
-
 import atexit
 import decimal
 import logging

@@ -1,7 +1,5 @@
 """Price model responses, and stop a job whose budget cannot count them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal

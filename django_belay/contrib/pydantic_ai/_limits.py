@@ -1,7 +1,5 @@
 """Give the step of each model request the agent's ``rate``, ``rate_key`` and ``estimate``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

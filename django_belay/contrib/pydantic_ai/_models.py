@@ -1,7 +1,5 @@
 """Record model requests as steps, and wait when the provider is busy or still working."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext

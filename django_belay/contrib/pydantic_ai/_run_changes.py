@@ -4,8 +4,6 @@ As in Pydantic AI's own engines, a recorded tool's messages, events and capabili
 and applied from there in every run. So are its changes to ``metadata``, and the identity of its workspace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Emit the text of a model response as job events while it is being generated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Run an agent's async code in a long-lived event loop, and its synchronous code in the job's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Find out what an earlier run of the job did with the tool calls of a model response."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

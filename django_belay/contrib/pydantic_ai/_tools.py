@@ -1,7 +1,5 @@
 """Record tool calls as steps, and request approval for those that need it."""
 
-from __future__ import annotations
-
 import sys
 from copy import copy
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ connection free for the storage. ``django_pool`` sizes Django's own pool, and ``
 ``cache_clients`` reuses the connections of Django's caches.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress

@@ -17,8 +17,6 @@ With only one server connection, A's probe would wait although no other job has 
 not help, so A continues, and ``transactions`` runs its storage calls inside its own transaction.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

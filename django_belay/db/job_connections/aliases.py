@@ -1,7 +1,5 @@
 """Compare two entries of ``DATABASES``. A replica's may differ from the primary's only in ``OPTIONS``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ties a Django connection to the attempt that uses it, so that stopping the attempt stops its SQL."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ Two runs never have the same connections, because an interrupt can leave one in 
 A subclass that implements ``close()`` borrows nothing, because it expects that call after each run.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

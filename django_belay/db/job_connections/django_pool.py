@@ -5,8 +5,6 @@ start, calls the project's own callbacks, and is available to jobs as ``connecti
 kept that object, so it is never replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

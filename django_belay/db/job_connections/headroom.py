@@ -4,8 +4,6 @@ Suppose that the server allows 20 connections and has 15, four of which belong t
 There is room for one more, so five tasks may run, whether those four processes are now busy or idle.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -9,8 +9,6 @@ connections whose server has not answered for as long as the keepalives allow. A
 buffer is full.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -4,8 +4,6 @@ psycopg's pool does not suit this: it connects in background threads with fixed 
 project's database backend must open each connection, in the job's thread.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

@@ -4,8 +4,6 @@ To Django, every job opens a new connection and closes it, so the backend's setu
 receivers run for each job. Only the driver's ``connect()`` and ``close()`` are replaced.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -3,8 +3,6 @@
 The reports have a pipe of their own, because any thread may connect, even between jobs.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

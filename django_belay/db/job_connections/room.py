@@ -4,8 +4,6 @@ This limit differs from a process's ``budget``, which needs no count. The budget
 of the others, and this limit keeps them all from locking out the web servers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

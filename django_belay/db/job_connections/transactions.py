@@ -1,7 +1,5 @@
 """Tracks a job's transactions behind a pooler. If no other connection is free, storage calls run in them."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence

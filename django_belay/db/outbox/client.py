@@ -6,8 +6,6 @@ for a journal or a database that is later restored from a backup. If the owner d
 It has the same identity both ways, so it is applied once.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

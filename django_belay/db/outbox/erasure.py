@@ -3,8 +3,6 @@
 A write keeps its effect and loses its payload, so that a restore still repeats no atomic step and revives no job.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

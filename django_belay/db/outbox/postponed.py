@@ -4,8 +4,6 @@ Such a transaction cannot wait for the write lock once it has read. If it is den
 after the statement that gets it. If none does, it has changed nothing, and its writes are made when it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

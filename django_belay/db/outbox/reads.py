@@ -1,7 +1,5 @@
 """Let requests read jobs from the inspection index and the outbox while the journal owner is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields

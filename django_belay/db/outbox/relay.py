@@ -9,8 +9,6 @@ which is the last row that the journal has. With a cursor of 20:
   predecessor the journal learns how old the backup is. See :mod:`django_belay.storage.journal.store.outbox`.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator, Mapping

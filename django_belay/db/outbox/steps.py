@@ -1,7 +1,5 @@
 """Record a step in the transaction that has its database writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime

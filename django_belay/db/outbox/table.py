@@ -8,8 +8,6 @@ clock, so a restored database does not repeat them.
 The queries bypass the ORM, so that neither a router nor a query cache can answer them with old rows.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

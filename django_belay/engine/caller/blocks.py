@@ -1,7 +1,5 @@
 """A variant of ``contextlib.contextmanager`` for blocks that contain a job's own code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Recognize exceptions again without keeping them, and so the local variables in their tracebacks, in memory."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterable

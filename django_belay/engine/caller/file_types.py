@@ -1,7 +1,5 @@
 """The classes whose instances count as files in a step's arguments. The Django binding adds its own."""
 
-from __future__ import annotations
-
 import io
 
 from django_belay._compat.cpython import TemporaryFileWrapper

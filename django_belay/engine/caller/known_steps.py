@@ -1,7 +1,5 @@
 """Check the undo of a step, and find the steps that stored compensations name. This never imports by name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextvars import Context

@@ -1,7 +1,5 @@
 """A ``@step`` function with its options, and the rules for names that apply before any job runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Detect calls of async steps and ``ctx`` methods that are never awaited."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

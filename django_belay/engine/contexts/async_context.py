@@ -1,7 +1,5 @@
 """The ``ctx`` argument of an ``async def`` job."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Fail a job that forgets to await a durable method of its ``ctx``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from types import MethodType

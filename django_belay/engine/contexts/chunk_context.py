@@ -1,7 +1,5 @@
 """The ``ctx`` argument of a chunk job, whose function handles several jobs in one call."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The value of ``ctx.on_abort()``."""
 
-from __future__ import annotations
-
 from django_belay.engine.caller.boundary import durable
 
 

@@ -1,7 +1,5 @@
 """The value of ``ctx.receive()``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from django_belay.contract.job import JSON

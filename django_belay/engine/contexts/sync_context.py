@@ -1,7 +1,5 @@
 """The ``ctx`` argument of a synchronous job."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, MutableMapping
 from contextlib import suppress

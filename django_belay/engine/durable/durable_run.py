@@ -1,7 +1,5 @@
 """The state of one run of a job's code, which both kinds of ``ctx`` and all ``@step`` calls share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import suppress

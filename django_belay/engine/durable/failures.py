@@ -6,8 +6,6 @@ about to be frozen, and otherwise as ``UNDONE``. A retry by the job's ID turns e
 records that it lists no longer count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import asdict, replace
 from functools import cached_property

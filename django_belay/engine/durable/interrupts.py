@@ -1,7 +1,5 @@
 """Distinguish the code that cleans up after an interrupt from the code that has yet to receive it."""
 
-from __future__ import annotations
-
 import threading
 from asyncio import CancelledError
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Call a job's function, and decide how it ends if it was cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

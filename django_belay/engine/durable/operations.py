@@ -1,7 +1,5 @@
 """The modules and types that the methods of ``ctx`` use. They reach them through ``engine/caller/boundary.py``."""
 
-from __future__ import annotations
-
 from django_belay.engine.durable import pools
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.children import child_calls, child_jobs, child_waits

@@ -4,8 +4,6 @@ Threads do not inherit context variables, so ``submit()`` and ``start()`` are wr
 The same wrappers pass on its django-tenants schema, and close a thread's connections when it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

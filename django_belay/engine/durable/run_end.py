@@ -1,7 +1,5 @@
 """Check the path of a run whose function has ended, and write its remaining records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -7,8 +7,6 @@ A log handler's calls are never a divergence, because a log line usually contain
 message is still skipped, but a Celery task is sent in every run.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial

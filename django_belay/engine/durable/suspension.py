@@ -5,8 +5,6 @@ from the start and reaches the same waits again. Each wait therefore records its
 and its outcome before the job sees it. It does the same if the run waits in place instead (``concurrency.in_place``).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Track the asyncio tasks of a job. Each gets a sequence when it is created, which names its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Container, Iterable

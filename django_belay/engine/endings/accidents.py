@@ -4,8 +4,6 @@ Compensations run once a job is failed or cancelled, so it may fail only by a de
 ``is_decision()`` is true, or one that its ``UNDONE`` record says its handler has decided on. ``decide()`` applies this.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 

@@ -5,8 +5,6 @@ that parks again without running, and of a job that is released or cannot start.
 docs/internals/durable.md lists the three outcomes that bypass it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta

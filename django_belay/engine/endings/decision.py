@@ -17,8 +17,6 @@ had as many attempts as a new job. With ``max_attempts=3``, attempt 3 freezes th
 and 5, and the last of them freezes it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tell code that exits because it has finished from code that exits because it was asked to stop."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 from itertools import pairwise

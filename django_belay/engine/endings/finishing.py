@@ -1,7 +1,5 @@
 """Turn the result of an attempt into an ack, a log record and Django signals."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

@@ -1,7 +1,5 @@
 """Clean up after a run, so that what it leaves in its thread or process does not affect the next one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future

@@ -8,8 +8,6 @@ raises ``max_attempts``, or a crash after the rollback could take the job's last
 attempts 1 and 2 raise it to 5. Attempt 3 freezes the job and is given back, so that three attempts remain.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from django_belay.contract.error_entry import ADDED_ATTEMPTS

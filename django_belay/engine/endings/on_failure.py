@@ -5,8 +5,6 @@ A sweeper that fails a job without a follow-up therefore records the failure as 
 scope. A sweeper that has the option enqueues the follow-up; other records expire after ``SIGNAL_TTL``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

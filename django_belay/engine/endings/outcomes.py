@@ -1,7 +1,5 @@
 """What an exception says about the next attempt of a job or a step: whether there is one, and when (§7)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta

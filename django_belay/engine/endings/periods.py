@@ -8,8 +8,6 @@ A job's retry also raises its ``max_attempts``, which leaves that number to cras
 ``max_attempts=3``, a job that has raised ten exceptions is at attempt 11 of 13.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Read the delay of a ``RetryAfter``, which is usually the value of a ``Retry-After`` header."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

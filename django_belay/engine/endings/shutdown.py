@@ -1,7 +1,5 @@
 """End a job that has a single attempt, if a shutdown interrupts its code. Any other job is released (§7)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay.contract.error_entry import named_entry

@@ -4,8 +4,6 @@ A call's key changes when its kind is renamed, an encryption key is rotated, the
 grows. Each key therefore carries its *former* keys, and the choice among them is made just before the insert.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ This *identity* is part of a job's keys, so that the calls of two tenants never 
 them, so its form must not change. The public schema adds nothing to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping

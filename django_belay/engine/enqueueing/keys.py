@@ -3,8 +3,6 @@
 Keys are stored, so their formats must not change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Find the placeholders in a key that was written as a template. Nothing fills them in."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 

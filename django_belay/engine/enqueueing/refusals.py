@@ -3,8 +3,6 @@
 Building a row refuses none of them, because a running job may be repeating a call that an earlier run has made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_belay.contract.job import NewJob

@@ -1,7 +1,5 @@
 """Warn about jobs that share a partition (§6) by accident."""
 
-from __future__ import annotations
-
 from django_belay.contract.admission import Partition
 from django_belay.contract.job import Job
 from django_belay.engine.telemetry import worker_log

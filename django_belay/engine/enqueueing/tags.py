@@ -9,8 +9,6 @@ itself. Like a key's, it is keyed if the value comes from an encrypted input. Di
 change. Releases before 3.0 kept the case of a UUID. Only a project that sets ``TAGS`` loads this module.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Call a chunk's function once for several claimed jobs (§6)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Decide whether a claimed job has waited for longer than its ``expires`` option allows."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from django_belay.contract.job import Job

@@ -1,7 +1,5 @@
 """Middleware around the call of a job."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ a ``BelayError`` or a ``ValueError``. Any other exception from the engine, and a
 fault. After such an error, a replay raises ``ReplayFailed`` instead of reporting a mismatch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace

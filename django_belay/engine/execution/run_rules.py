@@ -1,7 +1,5 @@
 """Show a run's code what the job's earlier runs saw. See ``records/run_rules.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from django_belay.contract.job import JSON, Job

@@ -3,8 +3,6 @@
 ``Runner._run_job()`` has the stages of a run. ``worker/async_executor.py`` takes an async job through the same ones.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context

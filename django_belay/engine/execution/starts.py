@@ -1,7 +1,5 @@
 """The stages before a job's function is called, which single jobs and chunks share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any

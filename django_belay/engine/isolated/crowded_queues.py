@@ -5,8 +5,6 @@ queue's jobs as it has room for. The limit must end, because a claim cannot sele
 need no room, but are reached only by claiming the isolated jobs before them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import cached_property

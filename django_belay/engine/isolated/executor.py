@@ -7,8 +7,6 @@ A process runs one job and exits, unless it runs an extension's tasks. Those exp
 so it stays until it has been idle for a while. The worker process also makes the extension's storage calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -8,8 +8,6 @@ A request holds a command and a token that identifies a process. ``RUN`` also pa
 responds to ``PING`` at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

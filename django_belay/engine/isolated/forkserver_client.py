@@ -1,7 +1,5 @@
 """The connection to a fork server."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """Storage calls that a worker process makes for a task's process, which then needs no connection for them."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Deliver the worker process's interrupts and requests to the run in an isolated job's process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The code that runs inside an isolated job's process."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The limit of ``Isolation(memory=...)``."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import threading

@@ -1,7 +1,5 @@
 """Messages between a worker process and the process of an isolated job, which has the same privileges."""
 
-from __future__ import annotations
-
 import copyreg
 import pickle
 import socket

@@ -1,7 +1,5 @@
 """The inputs of earlier releases, which had no stored order, and which an enqueue did not copy before 1.5."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Correct the time and amount of the rate limit usage that was counted when a job was claimed (§6)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

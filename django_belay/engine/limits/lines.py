@@ -1,7 +1,5 @@
 """Search the line of a step's limit, for a supervisor, for ``drain()`` and for a call that has freed a running unit."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from datetime import datetime, timedelta
 

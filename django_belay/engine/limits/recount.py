@@ -3,8 +3,6 @@
 This serves the strict limits of queues and of steps alike.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta

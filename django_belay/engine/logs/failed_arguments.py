@@ -3,8 +3,6 @@
 Only plain data is shown. Any other object appears as its class, because its ``repr()`` could run a query.
 """
 
-from __future__ import annotations
-
 import inspect
 from asyncio import CancelledError
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ The handler comes last on each logger where propagation ends. It therefore sees 
 project's own handlers, whose filters and formatters decide its text: see ``log_text``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

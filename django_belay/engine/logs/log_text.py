@@ -13,8 +13,6 @@ The handler writes           The job's log stores
 This covers structlog too, whose message is a dictionary that only its formatter can render.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

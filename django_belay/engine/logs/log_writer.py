@@ -5,8 +5,6 @@ per worker process writes the logs of longer runs meanwhile, through the worker'
 a write. Each write replaces the job's whole tail, which makes it safe to repeat, and needs the job's lease.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Histograms of durations, stored as named counters so that adding the counters merges them."""
 
-from __future__ import annotations
-
 from bisect import bisect, bisect_left
 from collections.abc import Mapping, Sequence
 from datetime import timedelta

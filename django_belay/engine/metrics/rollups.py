@@ -1,7 +1,5 @@
 """Count runs and step costs in memory, and add them to the stored roll-ups in batches."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import Counter, defaultdict

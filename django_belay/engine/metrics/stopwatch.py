@@ -1,7 +1,5 @@
 """Measure the time that overlapping blocks of code take together."""
 
-from __future__ import annotations
-
 import threading
 from time import monotonic
 

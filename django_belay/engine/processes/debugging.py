@@ -4,8 +4,6 @@ The processes that run jobs read the null device, and are not in the terminal's 
 only while it shows a prompt, so a job that calls ``input()`` still gets ``EOFError`` instead of waiting forever.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

@@ -29,8 +29,6 @@ From the supervisor:
 - ``stop``: Like ``drain``, but release the jobs that are still running after ``grace`` seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Start subprocesses as new interpreters, because a fork would inherit threads, sockets and locks."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Derive the status of a worker process from its heartbeat row."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta

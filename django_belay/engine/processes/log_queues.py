@@ -5,8 +5,6 @@ records to the inherited listener. The old queue cannot be reused, because its l
 thread. Any other queue, such as that of ``multiprocessing``, still reaches the parent's listener.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

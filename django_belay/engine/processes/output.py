@@ -4,8 +4,6 @@ Python's own writes are dropped if they fail. That doesn't help native code or t
 descriptor whose reader has gone for good is also pointed at the null device.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

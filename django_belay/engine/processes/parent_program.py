@@ -1,7 +1,5 @@
 """Record the program that set Django up, so that subprocesses can run it again."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

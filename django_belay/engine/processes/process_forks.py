@@ -9,8 +9,6 @@ handler first, so a *boundary* handler, registered just before the fork, ends th
 Clearing the handlers in the fork would also discard those of ``os.register_at_fork()`` callbacks.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

@@ -1,7 +1,5 @@
 """The state that all jobs in a process share, and that one of them can change for the others."""
 
-from __future__ import annotations
-
 import gc
 import locale
 import logging

@@ -7,8 +7,6 @@ The writing end of a pipe therefore travels with the socket, as a receipt. The r
 system closes it if the receiver exits first. In both cases the pipe ends, and the sender closes its copy.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

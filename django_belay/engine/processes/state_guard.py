@@ -14,8 +14,6 @@ Any other change                                            The process is repla
 ``look()`` finds the changes that no wrapper has seen, such as an assignment to ``sys.stdout``.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Enqueue the cleanup jobs of cancelled and failed jobs, whichever process or SDK finished them."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Keep a node whose clock is wrong from reclaiming live jobs and pruning recent data."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import datetime

@@ -9,8 +9,6 @@ earlier processes. For example, with a concurrency of three:
    frees its slot even if its process no longer responds.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Sequence

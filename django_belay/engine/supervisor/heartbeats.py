@@ -1,7 +1,5 @@
 """Report that the worker processes are alive, in the storage backend and in a liveness file."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The main process of ``belay_worker``, which manages worker processes and runs no job code."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import selectors

@@ -1,7 +1,5 @@
 """Cancel the jobs whose deadline has passed, and enqueue their ``on_failure`` jobs. See ``engine/deadlines.py``."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Start, monitor and replace the supervisor's worker processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Delete data that is past its retention period, one batch at a time (§8.7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial

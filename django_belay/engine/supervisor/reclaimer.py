@@ -4,8 +4,6 @@ After an outage or a stall, live workers get half a lease's duration to renew fi
 own loop count as evidence of either, so no other sweep can postpone a reclaim.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

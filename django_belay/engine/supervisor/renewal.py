@@ -1,7 +1,5 @@
 """Renew leases from the supervisor, where job code that holds the GIL cannot delay the renewal."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence

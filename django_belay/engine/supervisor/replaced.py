@@ -3,8 +3,6 @@
 The storage cancels them, possibly in a process that has none of the project's receivers, and leaves a signal for each.
 """
 
-from __future__ import annotations
-
 from itertools import batched
 
 from django_belay.engine.services import Services

@@ -1,7 +1,5 @@
 """Choose one process of the cluster for a duty."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from contextlib import suppress

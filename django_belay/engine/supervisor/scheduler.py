@@ -3,8 +3,6 @@
 Any number of schedulers may run, because the storage backend fires each slot (scheduled time) only once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Receive the supervisor's signals, and stop its worker processes."""
 
-from __future__ import annotations
-
 import math
 import signal
 import socket

@@ -7,8 +7,6 @@ Overdue jobs and cleanups can come in any number. They take turns with the other
 these turns without a pause until none is left. A worker can stop between any two turns.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Run a sweep's tasks so that one that fails does not keep the others from running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from django_belay.engine.telemetry import sweeper_log

@@ -1,7 +1,5 @@
 """Decide when a worker with ``--until-empty`` has no work left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

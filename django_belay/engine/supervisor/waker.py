@@ -4,8 +4,6 @@ Any number of wakers may run, because each search of a line holds its lock.
 A line whose limit has left ``RATES`` is searched with the quotas that it last had, until it is empty.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from datetime import datetime, timedelta

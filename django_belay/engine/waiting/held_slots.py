@@ -17,8 +17,6 @@ place. If the job that gets the slot parks for a limit too, it passes the slot o
 As with any wait in place, a run also parks if another job is waiting for its database connection.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

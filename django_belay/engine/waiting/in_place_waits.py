@@ -1,7 +1,5 @@
 """Keep runs in memory during short waits, and tell each when to continue or to park."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Write acks in groups, and retry them during storage outages (§7)."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import math
 import threading

@@ -1,7 +1,5 @@
 """Run ``async def`` jobs as tasks in the worker process's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

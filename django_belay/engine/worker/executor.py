@@ -1,7 +1,5 @@
 """Dispatch claimed jobs to threads, the event loop or isolated processes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The claim loop's part in freeing held slots. ``waiting/held_slots.py`` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Interrupt the jobs that were cancelled with ``interrupt=True``, and pass on the revocation signals of tasks."""
 
-from __future__ import annotations
-
 from time import monotonic
 
 from django_belay.contract.job import Lease

@@ -1,7 +1,5 @@
 """Track a worker process's leases from before a job's code starts until its ack is written."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 

@@ -4,8 +4,6 @@ The planner makes no claims and starts no jobs. ``producer`` does both, and repo
 which the planner learns which queues are busy, empty or at a limit. See that module for an example of a round.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

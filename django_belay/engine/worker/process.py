@@ -1,7 +1,5 @@
 """The lifecycle of a worker process, and its connection to the supervisor."""
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

@@ -22,8 +22,6 @@ limited. The last claim from ``api`` returned jobs, and ``export`` was empty.
    jobs have started and one has finished.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

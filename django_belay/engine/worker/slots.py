@@ -1,7 +1,5 @@
 """Count a worker process's occupied slots, and divide the free ones among its queues."""
 
-from __future__ import annotations
-
 import heapq
 import threading
 import time

@@ -1,7 +1,5 @@
 """Enforce the ``timeout`` of a step. An attempt of a synchronous step is interrupted like a run of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -4,8 +4,6 @@ A claim costs as much as a short task, and almost as much for one task as for te
 for a slot, because a crash does not use up their retries.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -6,8 +6,6 @@ busy. Otherwise the jobs wait, take long or compute without the GIL, and every c
 gets one while steps are being recorded, because concurrent steps share their writes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

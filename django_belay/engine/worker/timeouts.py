@@ -1,7 +1,5 @@
 """Interrupt jobs that exceed their timeout, and track those that do not stop."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import threading

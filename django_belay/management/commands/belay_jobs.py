@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import heapq
 import sys
 from collections import defaultdict
@@ -69,10 +67,10 @@ RETRYING = "retrying"
 LOOKUPS = {"states": "state__in", "since": "inserted_at__gte"}
 SUBCOMMANDS = {action.name.removesuffix("_payload"): action for action in ACTIONS}
 #: How to parse a flag, by the annotation of the action's field.
-FLAG_TYPES: dict[str, dict[str, Any]] = {
-    "str": {},
-    "int": {"type": arguments.integer},
-    "bool": {"action": "store_true"},
+FLAG_TYPES: dict[object, dict[str, Any]] = {
+    str: {},
+    int: {"type": arguments.integer},
+    bool: {"action": "store_true"},
 }
 
 
@@ -420,7 +418,7 @@ def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
                 default=field.default,
                 required=field.default is MISSING,
                 help=field.metadata["help"],
-                **FLAG_TYPES[str(field.type)],
+                **FLAG_TYPES[field.type],
             )
 
 

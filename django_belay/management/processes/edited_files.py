@@ -3,8 +3,6 @@
 Like Django's server, the worker doesn't restart for these. A template directory may also hold a database or a log.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from pathlib import Path

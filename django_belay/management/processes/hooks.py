@@ -1,7 +1,5 @@
 """Engine hooks that manage Django's database connections and send Django signals around each job."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

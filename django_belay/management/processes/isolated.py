@@ -4,8 +4,6 @@ A worker process runs this module with ``python -m`` and the arguments ``OVERRID
 gets a fork server from the template process.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import sys

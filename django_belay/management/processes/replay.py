@@ -3,8 +3,6 @@
 The admin uses this because job code could block, terminate or change the state of the web server's process.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The command forks it before the supervisor starts any thread or opens the storag
 forks become the fork servers of worker processes and, with ``--preload``, the worker processes themselves.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -4,8 +4,6 @@ The supervisor runs this module with ``python -m`` and the arguments ``OVERRIDES
 a fork of the template process calls ``run()`` instead.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import json

@@ -20,8 +20,6 @@ Intervals, ``&`` and ``L`` are extensions. They are stored as written, so that a
 finds the expression invalid. ``28-31`` in place of ``L`` would make it enqueue jobs on the wrong days.
 """
 
-from __future__ import annotations
-
 import re
 import reprlib
 from collections.abc import Iterator, Sequence

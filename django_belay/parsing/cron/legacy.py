@@ -5,8 +5,6 @@ Mondays. In crontab(5), it runs on odd Mondays. ``put()`` now stores that as ``0
 the ``&`` has the earlier meaning, and is read as ``0 0 1-31/2 * MON``.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

@@ -3,8 +3,6 @@
 The package docstring explains how fixed-time schedules differ from other schedules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 

@@ -1,7 +1,5 @@
 """Record the outcomes of attempts (§7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The due jobs that another worker could start now, and the limits that hold the others back (§6)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime

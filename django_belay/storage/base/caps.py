@@ -1,7 +1,5 @@
 """Read and change the usage and the amounts of caps. ``put_step()`` charges them."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Protocol
 

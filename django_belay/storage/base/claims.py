@@ -1,7 +1,5 @@
 """Claim jobs, and renew or reclaim their leases (§6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Operator actions on jobs, such as retry and cancel (§8.6)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

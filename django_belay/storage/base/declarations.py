@@ -4,8 +4,6 @@ The journal's RPC derives its allow-list, its client and its resend rules from t
 protocol that has none is a write that is not repeatable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar

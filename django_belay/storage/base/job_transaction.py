@@ -1,7 +1,5 @@
 """The transactions that job code has open, as the engine and the storage backends see them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar

@@ -8,8 +8,6 @@ until a job starts that was woken with the late one or after it. A stalled level
 its other groups are woken without tickets. If one of these *probes* starts, only the late groups remain passed over.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

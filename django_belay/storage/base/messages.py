@@ -1,7 +1,5 @@
 """Queue messages for jobs. :mod:`django_belay.records.messages` describes how they are stored."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Protocol
 

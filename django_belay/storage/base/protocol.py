@@ -1,7 +1,5 @@
 """The protocol that a storage backend implements, which combines those of the other modules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The operations with which a running job takes units of a rate limit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Protocol

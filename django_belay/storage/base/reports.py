@@ -1,7 +1,5 @@
 """Read the divergences and warnings of a job. See ``records.reports``."""
 
-from __future__ import annotations
-
 from django_belay.contract.names import job_scope
 from django_belay.records.reports import Report, decode_reports
 from django_belay.records.reserved import DIVERGED

@@ -1,7 +1,5 @@
 """Roll-ups: counters per period, queue and kind, which outlive the jobs that they describe."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Runtime state: queue options, schedules and worker heartbeats (§3, §8.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Store signals and wake the jobs waiting for them (§8.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Protocol

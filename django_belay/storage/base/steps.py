@@ -1,7 +1,5 @@
 """Read and write a job's step history and event stream (§8.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The walk by which an automatic ``Cancel`` reaches a job's descendants. Both backends and the forecast use it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a search of a rate limit's line reads from a storage backend, and what it asks it to write."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, Protocol

@@ -12,8 +12,6 @@ its priority is from 9:28. It goes just before that job, which is the same place
 ``ready_at`` therefore doesn't make the queue seem further behind than it is.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_right
 from collections import Counter

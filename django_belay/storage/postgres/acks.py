@@ -1,7 +1,5 @@
 """Record the outcomes of attempts, individually or in groups (§7)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -10,8 +10,6 @@ A lookup by partition key meets the same dead entries, and each costs it a page 
 scattered. It therefore starts at a *floor*: a position before which the scan found no job.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read how many connections the server, the database and the role allow."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import psycopg

@@ -1,7 +1,5 @@
 """The usage and the amounts of caps, in ``belay_x_usage``."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Read, lock and update job rows during a state transition (§7)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Claim jobs within their queue's limits, in one round trip together with the acks that make room (§6)."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ A worker process may record steps from hundreds of threads. Batching the waiting
 and a thread switch per request with one per batch.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress

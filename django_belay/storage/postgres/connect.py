@@ -1,7 +1,5 @@
 """Open the storage's own connections: for the worker's pool, LISTEN and the migration lock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Apply operator actions to jobs (§8.6)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

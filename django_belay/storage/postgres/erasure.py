@@ -1,7 +1,5 @@
 """Erase a job's data, and the copies of its error in its ancestors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Insert a fork, and link it to its original. ``records.replacement`` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Write many transitions in few transactions, without letting one failure block the others."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Renew leases, and reclaim jobs whose lease has expired or is missing (§6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime

@@ -5,8 +5,6 @@ Of two such commits, the transaction after the later one sees both. The sweeper 
 transaction fails or is lost in a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from functools import partial

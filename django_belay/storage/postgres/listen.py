@@ -1,7 +1,5 @@
 """Receive notifications with LISTEN on a dedicated connection (§9.2)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ Scopes are in the bytewise order of their names, in which the Elixir SDK locks t
 themselves, workflows and ``job:`` scopes are in hash order, which a site that still runs 2.0 uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from django_belay.contract import names

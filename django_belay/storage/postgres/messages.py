@@ -1,7 +1,5 @@
 """Queue messages for jobs. Senders share no row or lock, so open transactions block nobody."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """Send notifications, which PostgreSQL delivers when the transaction commits (§9.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import datetime
 

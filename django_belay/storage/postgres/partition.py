@@ -5,8 +5,6 @@ per configured queue and partition field. It stores a 64-bit hash of the key, be
 limited to about 2,700 bytes and a longer key must not make an insert fail.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A promoted standby reissues the IDs of the jobs that it never received, while th
 A job is therefore identified by its ID and its insertion time, which no SDK changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from types import MappingProxyType

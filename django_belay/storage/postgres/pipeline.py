@@ -1,7 +1,5 @@
 """Run several statements in one round trip on a connection of the worker's pool."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The worker's connection pool, with a size limit and a timeout on every wait."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Receive notifications on a pool's only connection, where the server cannot spare one for LISTEN (§9.2)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 psycopg-pool logs every loan and warns at every failed reconnection. The storage reports an outage once, as ``Unavailable``.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Final

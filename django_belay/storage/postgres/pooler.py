@@ -3,8 +3,6 @@
 Transaction pooling does not preserve session state, which breaks prepared statements and LISTEN.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

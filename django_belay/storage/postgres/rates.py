@@ -1,7 +1,5 @@
 """Take units of a rate limit for a running job, in one round trip."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Queries that fetch, list and count jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime

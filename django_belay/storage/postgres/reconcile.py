@@ -3,8 +3,6 @@
 :mod:`.sweeps` chooses the candidates. A job or workflow that fails is logged and does not block the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy

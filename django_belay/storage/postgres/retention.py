@@ -1,7 +1,5 @@
 """Delete data that is past its retention period (§8.7)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Roll-ups in ``belay_x_rollups``. Jobs do not depend on the table, so it may not have been created yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from django_belay.exceptions import SchemaMissing, StorageError

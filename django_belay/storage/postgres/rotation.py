@@ -14,8 +14,6 @@ Among many dead rows, the search starts at the floor that the previous claim fou
 own scan checks that floor, and the claim is repeated if the search has missed a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Loading never raises, so that one bad value cannot fail a whole batch. Undecodab
 timestamps are clamped to Python's range, and text arrays are flattened to one dimension.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import hexlify
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Runtime state: queue options, schedules, heartbeats, result waiters and server statistics (§3, §8.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Create, migrate and check the ``belay_*`` tables (§1, §3)."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

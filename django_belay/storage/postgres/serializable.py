@@ -8,8 +8,6 @@ At that level, the statements that look up keys do nothing until they are told w
 levels therefore need no further statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Settlement is planned before the job rows are locked, to determine which rows to lock, and confirmed after.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Store the latest payload of each signal and wake the jobs waiting for it (§8.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime

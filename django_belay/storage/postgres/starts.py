@@ -1,7 +1,5 @@
 """Record that the tasks of an extension start, in batches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from functools import partial

@@ -25,8 +25,6 @@ These idioms can inflate the estimated cost, and above ``jit_above_cost`` the se
 statement. Every statement therefore runs with ``jit`` off, unless ``has_low_estimate()`` lets a Django connection omit that.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from functools import cache

@@ -1,7 +1,5 @@
 """The lines of parked jobs that wait for the rate limits of steps. See ``records.step_lines``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Read and write a job's step history and event stream (§8.2, §3)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import copy

@@ -1,7 +1,5 @@
 """The PostgreSQL implementation of the storage protocol."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Hand unique keys over to their successors. See :mod:`django_belay.records.succession`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime

@@ -13,8 +13,6 @@ had been open for an hour, one of the next six sweeps delivers it.
 The cursors are stored in a reserved signal, so that any sweeper can resume from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property

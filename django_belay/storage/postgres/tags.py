@@ -3,8 +3,6 @@
 ``migrate`` builds it, so a project without tags has none to maintain.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Exempt migrations from the server's timeouts, without changing them for anything else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeAlias

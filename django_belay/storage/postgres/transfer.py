@@ -1,7 +1,5 @@
 """Export and import PostgreSQL rows in the format of :mod:`django_belay.storage.transfer`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime

@@ -8,8 +8,6 @@ reads their members, and is omitted if there are none. The second locks signal s
 left queued, so the third is the caller's commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Store and read the details of a job's wait that do not fit in its row."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -58,7 +58,10 @@ SETTINGS = {
     ("CELERY",): _celery.KEYS,
     ("CRONS", "*"): conf.CRON_KEYS,
     ("QUEUES", "*"): conf.QUEUE_KEYS,
-    ("STORAGE", "OPTIONS"): (*conf.PostgresOptions.__slots__, *conf.JournalOptions.__slots__),
+    ("STORAGE", "OPTIONS"): (
+        *conf.PostgresOptions.__dataclass_fields__,
+        *conf.JournalOptions.__dataclass_fields__,
+    ),
 }
 
 _BLOCK = re.compile(r"^ *```.*?^ *```", re.M | re.S)

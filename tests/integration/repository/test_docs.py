@@ -52,9 +52,9 @@ def _table_keys(first: str, after: str) -> list[str]:
         (
             "Options of the PostgreSQL storage",
             "Options of the journal storage",
-            conf.PostgresOptions.__slots__,
+            conf.PostgresOptions.__dataclass_fields__,
         ),
-        ("Options of the journal storage", "Options of a queue", conf.JournalOptions.__slots__),
+        ("Options of the journal storage", "Options of a queue", conf.JournalOptions.__dataclass_fields__),
     ],
 )
 def test_settings_page_lists_every_key(first: str, after: str, keys: Iterable[str]) -> None:

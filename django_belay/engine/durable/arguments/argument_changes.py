@@ -21,8 +21,6 @@ replays that step has the unchanged object, so comparing them would report a cor
 ``_PASSED_TO_STEP`` identify such objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice

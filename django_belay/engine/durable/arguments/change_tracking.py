@@ -13,8 +13,6 @@ names of the attributes that it reset, and a replay gives them the values that t
 The call also records which changes it left unsaved, so that these still count as changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, TypeAlias
 

@@ -11,8 +11,6 @@ An item that the arguments already held is stored as its path, so it keeps its i
 item must be plain data. It is stored as itself if it is a JSON scalar, and otherwise as a tag and its contents.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from enum import Enum

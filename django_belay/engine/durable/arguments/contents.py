@@ -4,8 +4,6 @@
 instances and other plain objects, unlike a *client*, which also has a lock, a connection or a function.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections import Counter, deque

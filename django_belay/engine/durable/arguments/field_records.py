@@ -1,7 +1,5 @@
 """Read and write what a job has stored about the fields of its new model instances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 

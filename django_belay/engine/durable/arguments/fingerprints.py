@@ -3,8 +3,6 @@
 Fingerprints are stored in step histories. Changing the result for any value breaks unfinished jobs.
 """
 
-from __future__ import annotations
-
 import builtins
 import dataclasses
 from collections.abc import Iterator

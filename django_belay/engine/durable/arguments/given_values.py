@@ -17,8 +17,6 @@ run ends. What a replay does with such a value depends on what saved it:
 - A step that didn't receive the instance. A replay can't repeat that, so it keeps the row's value and warns.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator

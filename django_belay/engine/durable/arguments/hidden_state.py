@@ -21,8 +21,6 @@ This only runs after a failure, and a false positive only costs a replay. It the
 step could have changed, and not for actual changes.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -10,8 +10,6 @@ The record of each ``fetch()`` may have a value of ``"done"``. A replay runs the
 when it gets to the record. A patch therefore leaves alone each item that the job has changed since the call began.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any

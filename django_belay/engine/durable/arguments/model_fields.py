@@ -1,7 +1,5 @@
 """Read and set the fields of a model instance without calling their descriptors, which can make queries."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Step histories store each hash under the name of the rule that made it, and only
 compared. To change a rule, raise the number in its name.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import MappingView, Sequence

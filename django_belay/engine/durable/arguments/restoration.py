@@ -11,8 +11,6 @@ it is a secret or a generated default, the hashes are too large, or release 1.2 
 field is restored only if the row has a value that the job gave it (see ``given_values.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial

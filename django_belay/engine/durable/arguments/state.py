@@ -1,7 +1,5 @@
 """What a run remembers about the arguments of its steps, from one call to the next."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Record how a step used its files and iterators, and repeat that where a replay can."""
 
-from __future__ import annotations
-
 import csv
 import gc
 import inspect

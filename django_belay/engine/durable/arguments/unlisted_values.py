@@ -4,8 +4,6 @@ The records of 1.2 and 1.3 number the instances of each call, but don't say whic
 Their calls' arguments do. A later record is treated in the same way if its list was too large to store.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

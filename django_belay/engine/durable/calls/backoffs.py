@@ -11,8 +11,6 @@ A job that ``RetryAfter`` snoozes, without consuming an attempt, stores them too
 Neither signal affects how the job runs. ``queries/retrying.py`` ignores those that a crash leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

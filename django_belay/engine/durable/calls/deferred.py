@@ -13,8 +13,6 @@ dropped. Here the job begins another durable call instead, so ``mark_passed()`` 
 written before ``send_invoice()`` runs. Every later run gets ``Declined`` from that record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -4,8 +4,6 @@ The calls that followed its error keep their numbers, so that new calls get othe
 replays one, so a second failure does not repeat a refund. Under an old marker without ``reopened``, only a handler's call does.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 

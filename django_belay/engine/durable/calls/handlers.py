@@ -14,8 +14,6 @@ that leaves the handler is retried, and a later run is stopped if it gets to ``s
 ``durable.failures`` ends such a run.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter

@@ -4,8 +4,6 @@ An earlier run may have recorded the call under one of the target's aliases, or 
 that these functions return, the first item is the one to record.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from django_belay.contract.encryption import keyed_digest

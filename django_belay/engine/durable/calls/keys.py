@@ -7,8 +7,6 @@ A call gets the first of these:
 3. A key that no call has had.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """The state that the rate-limited calls of one run share. See ``limits.throttling``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

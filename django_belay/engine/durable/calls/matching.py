@@ -1,7 +1,5 @@
 """Begin and end a run's durable calls, and keep it from making more once it must stop."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

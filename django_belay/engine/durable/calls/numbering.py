@@ -1,7 +1,5 @@
 """Give each durable call other than a ``@step`` call the same name in every run, and link it to its steps."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

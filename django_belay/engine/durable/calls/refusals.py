@@ -12,8 +12,6 @@ Both rules consider only the sequences that the new call holds up, because any o
 Both also stop a run that has not returned to a handler that called a step. See ``handlers``.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from django_belay.engine.caller.sequences import CallSequence, get_caller

@@ -3,8 +3,6 @@
 The handled failure of such a call stands once a step or a child job has followed it, because that may be its fallback.
 """
 
-from __future__ import annotations
-
 from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.endings import periods
 from django_belay.engine.run import Run

@@ -10,8 +10,6 @@ mismatch, and the process's next run has the class. A class has missed no handle
 it appears once the exception has been freed.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from django_belay.engine.durable.history.stored_exceptions import OpenException, find_loaded, open_exceptions

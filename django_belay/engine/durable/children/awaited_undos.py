@@ -5,8 +5,6 @@ child's undo would release the seat that the second has paid for. The next holde
 instead (see ``records.succession``), unless it is a workflow's member or was enqueued in a serializable transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Run one child job and return its typed result, for ``ctx.call()``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ A spawn is recorded as a step whose value lists the child ids. Each child also h
 the spawn, so a crash between inserting the children and recording the step creates no duplicates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@ the children's rows. A parent that parks on this wait alone records which spawns
 some of them are unfinished, ``park_again()`` can then park it without running its code.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, replace

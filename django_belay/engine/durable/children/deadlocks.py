@@ -4,8 +4,6 @@ A held job waits for the job that has its turn, and a parent waits for the child
 parent writes that signal before it reads the others, so the last one to join a cycle sees all of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from datetime import datetime
 

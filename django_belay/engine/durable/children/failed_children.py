@@ -1,7 +1,5 @@
 """Retry the failed child jobs that a job needs once it is unfrozen. See ``records.unfreezing``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial

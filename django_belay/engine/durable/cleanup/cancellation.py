@@ -30,8 +30,6 @@ after a step's result. ``Steps.defers_cancel`` selects between the two rules. ``
 ``cleanup_code`` and ``stack`` recognize cleanup code, and ``progress`` limits how far a cleanup job replays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Load the cancelled job that a cleanup job replays. See ``cancellation``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile

@@ -9,8 +9,6 @@ A function has cleanup code if it catches ``Cancel`` by name, or may make a dura
 to finish the lazy imports among those names.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import inspect

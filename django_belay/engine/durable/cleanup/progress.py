@@ -8,8 +8,6 @@ history ends with the record of ``book()``, it may not have sent the email, and 
 the wait has a record too, the job has already run that code, and so may the cleanup job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_belay.contract.job import Job, Step

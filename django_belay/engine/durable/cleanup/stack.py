@@ -1,7 +1,5 @@
 """Look for cleanup code in the functions that are running when a job makes a durable call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from types import CodeType, FrameType

@@ -8,8 +8,6 @@ A frozen job is never cancelled. The cleanup job waits for it, and says so. Once
 run until it finishes or has to wait, because the rest of its work may be all that keeps it from being undone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta

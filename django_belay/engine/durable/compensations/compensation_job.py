@@ -1,7 +1,5 @@
 """The cleanup job that runs the compensations of a job that has failed or been cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace

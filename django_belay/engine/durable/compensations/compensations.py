@@ -1,7 +1,5 @@
 """Store and withdraw compensations, and match the calls of ``ctx.on_abort()`` with their records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count, takewhile
 from typing import Any

@@ -1,7 +1,5 @@
 """Decide which compensations an aborted job runs. See ``records.shared_compensations`` for the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Find the cleanup jobs that a fork, a parent or a dependent must wait for, and enqueue those that are due."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from django_belay.contract.job import Job

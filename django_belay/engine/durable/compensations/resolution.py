@@ -1,7 +1,5 @@
 """Turn a stored compensation into a call. The cleanup job makes the call, and the release check only prepares it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

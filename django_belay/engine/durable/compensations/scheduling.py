@@ -1,7 +1,5 @@
 """Enqueue the cleanup jobs of cancelled and failed jobs. A sweeper does this, or a fork that waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime

@@ -4,8 +4,6 @@ Each recorded call of an undo settles the latest earlier call with equal argumen
 and ``release(7)``, the cleanup job releases once. A call that failed or was rolled back has no record, and settles nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from inspect import Parameter

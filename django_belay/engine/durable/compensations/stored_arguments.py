@@ -1,7 +1,5 @@
 """Convert the arguments of a compensation to and from JSON. They are a job's arguments, or saved model instances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Store and withdraw the compensations of ``@step(undo=...)``. ``records.compensations`` says when they apply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import ismethod
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Hold a fork back until its original has stopped and has undone its work. See ``records.replacement``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from functools import partial

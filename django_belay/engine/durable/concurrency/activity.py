@@ -1,7 +1,5 @@
 """Tell whether the concurrent tasks of a job can continue, or are blocked until the coordinator acts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

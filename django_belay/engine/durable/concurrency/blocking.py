@@ -1,7 +1,5 @@
 """The threads that make the storage calls and run the hooks of async jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

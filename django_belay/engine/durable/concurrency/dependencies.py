@@ -7,8 +7,6 @@ For example, a task that waits for a lock which the job's function has created i
 lock is a module's variable, another job may release it, so the task is busy. ``_compat/references.py`` has the proof.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Decide whether a run may wait in place, which saves replaying its history after a short wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future

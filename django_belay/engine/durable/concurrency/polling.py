@@ -1,7 +1,5 @@
 """Find the next wait to end among those that the tasks of a running job are blocked on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from datetime import datetime
 from time import monotonic

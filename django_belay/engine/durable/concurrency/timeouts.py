@@ -1,7 +1,5 @@
 """Give a timeout that expires beside durable calls a place among their outcomes, which later runs keep."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from weakref import WeakSet

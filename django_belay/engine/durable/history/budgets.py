@@ -1,7 +1,5 @@
 """Enforce a job's own budget and the budgets that its ancestors share with it (§8.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from django_belay.contract.job import RunStatus

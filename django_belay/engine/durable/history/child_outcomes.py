@@ -1,7 +1,5 @@
 """The form in which a fork's history stores the outcomes of the original job's children."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import asdict
 

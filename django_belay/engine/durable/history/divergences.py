@@ -1,7 +1,5 @@
 """Stop a run that has left its step history in a way that the program may have meant, and store warnings."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

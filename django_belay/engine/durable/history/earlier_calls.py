@@ -24,8 +24,6 @@ waits and ``ctx.step()`` calls have no fixed order and aren't indexed. ``History
 Each kind is read from the history when it is first needed. Nothing here blocks, and any thread may call it.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Put an exception in a job's step history, encrypted if the job is, and read it back."""
 
-from __future__ import annotations
-
 from django_belay.contract.job import JSON
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.run import Run, has_secrets

@@ -1,7 +1,5 @@
 """A job's recorded steps, and how far one run has replayed them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Report the work that an aborted job's compensations may have missed, until the job gets past it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime

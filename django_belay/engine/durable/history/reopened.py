@@ -4,8 +4,6 @@ A record can't be deleted or overwritten. If such a call fails again, or a handl
 therefore stored under another name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import dropwhile

@@ -1,7 +1,5 @@
 """Charge for steps whose cost is not stored with their value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """Read and write the step history of a run, and check whether the run may continue (§8.2)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

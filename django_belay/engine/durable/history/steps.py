@@ -1,7 +1,5 @@
 """Durable steps, whose results are recorded so that later runs do not execute them again (§8.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ A class can also be made at run time, as boto3 makes ``NoSuchKey`` while ``excep
 Its nearest importable base is therefore watched, and the exception gains each new subclass that has one of its paths.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ lazy plural or a model instance, so the resulting text is stored too. REST frame
 ``str``. Both are stored as extra attributes.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import sys

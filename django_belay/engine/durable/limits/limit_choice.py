@@ -1,7 +1,5 @@
 """Decide what a call does when its step's rate limit has no unit for it. This does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -16,8 +16,6 @@ For example, 1,000 imports start under a limit of 10 a second:
 A parked job's ``ready_at`` matters only if nothing wakes it. It then asks again, and keeps its place in the line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

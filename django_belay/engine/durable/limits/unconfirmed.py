@@ -3,8 +3,6 @@
 Unfreezing it then needs ``confirm``, as for any job with such a call. See ``records.old_keys``.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from django_belay.engine.durable.durable_run import DurableRun

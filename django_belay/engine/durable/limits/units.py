@@ -4,8 +4,6 @@ A running unit is *lent* to the nested calls of its step, one at a time. With ``
 the only unit, its first tool call borrows it, and a second one that runs beside the first waits for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

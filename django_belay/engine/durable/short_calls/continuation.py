@@ -1,7 +1,5 @@
 """Replace a running job with one that has the same address and an empty step history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Recognize the enqueues that an earlier run of a job has made, so that they are not repeated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

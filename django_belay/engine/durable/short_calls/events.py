@@ -1,7 +1,5 @@
 """Emit a job's events and publish its current value, without repeating the calls of earlier runs."""
 
-from __future__ import annotations
-
 from django_belay.contract.job import JSON
 from django_belay.contract.validation import check_payload
 from django_belay.engine.durable.arguments.fingerprints import fingerprint

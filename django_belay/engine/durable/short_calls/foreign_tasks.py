@@ -1,7 +1,5 @@
 """Record a task that a job sends through another framework, as an enqueue is recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

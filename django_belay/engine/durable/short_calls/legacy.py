@@ -1,7 +1,5 @@
 """Find the kind of a spawn or an enqueue that a release before 1.4 stored without one."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from django_belay._compat.cpython import find_running_loop

@@ -7,8 +7,6 @@ only appends records, so the answer doesn't change once there is one.
 Waits, sleeps and ``ctx.step()`` calls are passed over, because no order is checked between them and the other calls.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Record the current time, for ``ctx.now()``."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from inspect import currentframe
 from itertools import islice

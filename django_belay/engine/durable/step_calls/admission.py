@@ -1,7 +1,5 @@
 """Decide whether the function of a ``@step`` or ``ctx.step()`` call may run in a job that has been cancelled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ The others are harmless if the job has no further use for the argument, so most 
 reported when a step is about to run with it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from types import ModuleType

@@ -10,8 +10,6 @@ A replay skips the step's function, so the watch records three things in the cal
 Changes during a concurrent call may be those of other tasks, so ``calls/shared_data.py`` checks them later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Hand one ``@step`` call its idempotency key, once a later run is sure to find it. ``calls.keys`` chooses it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cached_property
 from weakref import ref

@@ -1,7 +1,5 @@
 """One call of a ``@step`` function, as both ``RecordedCall`` and ``LiveCall`` need to know it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NoReturn
 

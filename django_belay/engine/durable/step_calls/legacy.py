@@ -1,7 +1,5 @@
 """Continue the ``ctx.step()`` calls of 1.5 and earlier, which recorded neither their arguments nor their failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from django_belay.contract.job import Step

@@ -6,8 +6,6 @@ attempt is due. Counting these gives the attempt's number in any run.
 The methods that run the function exist twice, for synchronous and async steps. Change both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -11,8 +11,6 @@ Each call of a name until one returns is a *try*. Suppose that a job polls with 
 The calls inside a try are numbered under its name, because a replay skips the earlier tries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

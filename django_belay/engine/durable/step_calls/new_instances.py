@@ -11,8 +11,6 @@ changed, and a replay sets them, as ``restoration.py`` describes. A secret, larg
 loaded from the row instead. If there is no row, the job gets a warning.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Compare a ``@step`` call with the step history, and repeat its recorded outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -9,8 +9,6 @@ same arguments. What ``run()`` does next depends on the records in the step hist
 - Otherwise ``LiveCall`` runs the function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator

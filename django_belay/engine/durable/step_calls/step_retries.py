@@ -4,8 +4,6 @@ A short backoff can be spent *in place*: to the rest of the job, the step only s
 job is suspended, and a new run replays its way back to the step, which also rebuilds the step's arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The wait of ``approvals.request()``."""
 
-from __future__ import annotations
-
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome

@@ -1,7 +1,5 @@
 """Count a branch's first sleep or timeout from ``ctx.first()``, although synchronous branches start one by one."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from datetime import datetime
 from typing import NamedTuple

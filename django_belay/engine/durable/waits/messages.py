@@ -1,7 +1,5 @@
 """Receive and reply to messages in a running job, and keep its replays from sending them again."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Callable
 from datetime import datetime

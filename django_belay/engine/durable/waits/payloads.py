@@ -1,7 +1,5 @@
 """Encrypt the payloads that a run stores, and decrypt the signals, messages and results that it receives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

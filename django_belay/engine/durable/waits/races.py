@@ -1,7 +1,5 @@
 """Wait for the first of several things, for ``ctx.first()``."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping

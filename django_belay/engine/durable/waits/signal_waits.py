@@ -1,7 +1,5 @@
 """Wait for, read and clear the signals of a running job (§8.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Wait in place before an attempt of a step. To the rest of the job, the step only seems to take longer."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Waits that end at a given time: durable sleeps, and the backoff between the attempts of a step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, tzinfo
 from functools import partial

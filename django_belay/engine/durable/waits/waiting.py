@@ -1,7 +1,5 @@
 """Take a wait from its creation to its result, or suspend the job."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ A source that is not in use is locked and copied whole. Records are not validate
 copy before opening it. Never run both the source and the copy, because they have the same store ID.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

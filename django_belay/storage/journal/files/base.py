@@ -1,7 +1,5 @@
 """Write the base segments of a new generation."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

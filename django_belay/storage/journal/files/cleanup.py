@@ -1,7 +1,5 @@
 """Delete generations that are no longer needed."""
 
-from __future__ import annotations
-
 import stat
 from contextlib import closing, suppress
 

@@ -6,8 +6,6 @@ the batch for all of them. An event loop cannot block, so it subscribes instead.
 writes the batches and runs a callback after each one.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ are then copied to the new tail. Writes pause only for the switch. The pause doe
 the store, because the slow work happens before or after it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Create a store by writing STORE-V2, an empty generation and CURRENT, in that order."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

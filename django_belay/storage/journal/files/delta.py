@@ -1,7 +1,5 @@
 """Copy the delta, the records committed during a compaction, to the new generation's tail."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import TypeAlias

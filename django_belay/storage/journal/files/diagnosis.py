@@ -1,7 +1,5 @@
 """Explain why a path cannot be opened as a store. The results are only used in error messages."""
 
-from __future__ import annotations
-
 import os
 import stat
 from itertools import islice

@@ -4,8 +4,6 @@ Files are addressed by name relative to an open directory, so no path component 
 symbolic links are never followed. Windows gives neither guarantee.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -4,8 +4,6 @@ Each write, sync, rename and unlink runs in a ``step()`` block. Tests use the re
 files that a power failure would leave behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Check the durability and free space of the file system that holds a store."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Drop the journal owner's descriptors after a fork, so that a child cannot keep the store locked."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find a store's current generation from its STORE-V2, CURRENT and MANIFEST files."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

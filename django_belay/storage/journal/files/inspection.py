@@ -1,7 +1,5 @@
 """Validate and summarize a store without modifying it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Records are applied to the state and assigned their file positions under one loc
 ``commit`` module then writes them in batches.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

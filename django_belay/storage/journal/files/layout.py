@@ -1,7 +1,5 @@
 """File names and directory structure of a store."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

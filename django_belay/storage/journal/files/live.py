@@ -4,8 +4,6 @@ Files are only appended to, and an open file stays readable after a compaction d
 generation up to its last complete record is therefore a valid store that has every confirmed write.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """The lock on ``.tay-owner.lock``, which ensures that only one process owns a store at a time."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

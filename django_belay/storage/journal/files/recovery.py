@@ -1,7 +1,5 @@
 """Rebuild the state by validating and replaying all records of a store."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

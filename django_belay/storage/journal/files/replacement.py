@@ -7,8 +7,6 @@ write, so running clients treat it like any takeover. Its new generation makes t
 Windows cannot swap directories. There, the copy's generation moves into the store, and ``CURRENT`` is replaced.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

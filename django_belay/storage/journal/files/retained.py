@@ -3,8 +3,6 @@
 An undo log provides the state as it was when the compaction started, so writes can continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeAlias

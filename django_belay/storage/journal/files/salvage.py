@@ -5,8 +5,6 @@ incomplete at that point. The base segments must be intact. Data in an unsupport
 instead of being treated as corrupt.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

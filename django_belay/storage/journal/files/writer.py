@@ -4,8 +4,6 @@ Only writes in this process trigger failpoints. The writer process completes a b
 owner is killed (see ``writer_process``).
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -22,8 +22,6 @@ C         u32 slot                                    0
 ========= =========================================== ======================
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Job definitions: the arguments and options that never change after a job is inserted."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decode raw journal bytes to JSON for troubleshooting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass

@@ -4,8 +4,6 @@ A message has the form "Finding (code in location). Advice." Code that raises an
 knows, and the callers that know the file or offset add them with :func:`with_location`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

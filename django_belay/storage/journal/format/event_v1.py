@@ -4,8 +4,6 @@ An event is encoded either on its own or inside a mutation record. Only mutation
 ``availability_order``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, TypeAlias, get_args

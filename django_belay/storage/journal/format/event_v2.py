@@ -21,8 +21,6 @@ A result record (type 10) needs a completed job with the expected revision. It r
 change the revision.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each payload is a map with fixed keys. Most of the data is in a JSON body of at 
 Store-v2 implementations cannot read a store that contains these records.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, fields

@@ -1,7 +1,5 @@
 """Hard limits of the file format, and configurable limits for encoding and decoding."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

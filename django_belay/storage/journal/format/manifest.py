@@ -3,8 +3,6 @@
 Layout: ``TAYM`` 01 00 00 00, u32 body length, body (an encoded map), CRC32C of all preceding bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, cast

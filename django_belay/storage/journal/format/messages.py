@@ -5,8 +5,6 @@ A finding is a format string for the error's details, and any further details ar
 for the finding of the code in the first detail.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FINDINGS: Final = {

@@ -6,8 +6,6 @@ CURRENT, 76 bytes: ``TAYC`` 01 00 00 00, store ID (16), epoch ID (16), SHA-256 o
 MANIFEST (32), CRC32C of the first 72 bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Select a record's payload codec by its (type, schema) pair."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, TypeAlias
 
 from django_belay.exceptions import JournalError

@@ -16,8 +16,6 @@ offset width field             unit
 ====== ===== ================= =========================================
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Read and validate all records of a segment in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias

@@ -34,8 +34,6 @@ offset width field
 ====== ===== ==============
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from dataclasses import dataclass

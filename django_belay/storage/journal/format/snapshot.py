@@ -12,8 +12,6 @@ offset width field
 ====== ===== =============================================
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, get_args

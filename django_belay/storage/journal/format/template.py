@@ -5,8 +5,6 @@ one ``struct`` call is several times faster than generic decoding. A payload tha
 the full decoder, which reports any errors.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

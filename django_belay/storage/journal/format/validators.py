@@ -1,7 +1,5 @@
 """Validators for individual record fields. Booleans and floats never count as integers."""
 
-from __future__ import annotations
-
 from typing import Final, TypeGuard
 
 from .limits import MAX_ATTEMPTS, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_TIME, MAX_TIMEOUT_MS, MAX_U64

@@ -16,8 +16,6 @@ tag body                                         Python
 === ============================================ ====================
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Rebuild the inspection index while the journal continues to accept writes."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable
 from itertools import islice

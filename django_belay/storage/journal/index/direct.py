@@ -1,7 +1,5 @@
 """A synchronously updated inspection index, so that tests can read their own writes immediately."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django_belay.storage.journal.store.row import JobChanges, TableChanges

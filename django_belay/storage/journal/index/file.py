@@ -1,7 +1,5 @@
 """Write access to the inspection index's SQLite file."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping

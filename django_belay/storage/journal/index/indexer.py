@@ -4,8 +4,6 @@ The journal never reads the index, so a failure here does not stop jobs. Changes
 be written. An index that is behind catches up. One that is corrupt or belongs to another journal is rebuilt.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

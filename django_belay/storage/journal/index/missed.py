@@ -1,7 +1,5 @@
 """Find the changes that the index lacks after an owner was killed, so that it need not be rebuilt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeAlias

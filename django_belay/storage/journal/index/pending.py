@@ -1,7 +1,5 @@
 """Buffer changes until they are written to the inspection index, keeping each row's latest version."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

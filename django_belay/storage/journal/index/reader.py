@@ -1,7 +1,5 @@
 """Read the contract's records from the inspection index, without the journal owner."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from dataclasses import fields

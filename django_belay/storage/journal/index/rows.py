@@ -1,7 +1,5 @@
 """Convert journal rows to SQL parameters, in the formats that Django's SQLite backend reads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final

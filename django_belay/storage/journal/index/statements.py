@@ -1,7 +1,5 @@
 """Load and cache the SQL files of the inspection index."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 from typing import Final

@@ -3,8 +3,6 @@
 Processes open the file themselves, once per operation, so roll-ups never delay the journal owner.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Each connection carries one request at a time. If the connection is lost, the re
 number, so that the journal owner (or its successor) can recognize it as a duplicate.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import struct

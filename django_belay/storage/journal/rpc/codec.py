@@ -8,8 +8,6 @@ The journal owner validates everything it decodes. Clients skip validation, beca
 these same codecs and validation would dominate the cost of decoding a claim.
 """
 
-from __future__ import annotations
-
 import base64
 import types
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Client connections to the journal owner, with pooling and automatic reconnection."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

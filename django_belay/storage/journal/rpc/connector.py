@@ -1,7 +1,5 @@
 """Connect to the journal owner, starting one on demand."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

@@ -15,8 +15,6 @@
 ====================== =====================================================================
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Decode and execute RPC requests in the journal owner."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Serialize exceptions for RPC responses. Only the classes on an allow-list are reconstructed."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

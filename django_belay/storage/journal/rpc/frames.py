@@ -1,7 +1,5 @@
 """RPC message framing. A frame is a 32-bit big-endian length followed by a JSON body."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

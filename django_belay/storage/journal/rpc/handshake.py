@@ -1,7 +1,5 @@
 """The handshake between a client and the journal owner, and the owner's checks on new connections."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Receive notifications from the journal owner on a dedicated connection."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The journal owner's background tasks: ownership checks, disk space warnings and compaction."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The operations that clients may call on the journal owner, derived from their declarations."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The journal owner, which opens a store, serves it to clients and runs its maintenance."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

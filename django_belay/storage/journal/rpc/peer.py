@@ -1,7 +1,5 @@
 """The journal owner's side of a client connection."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Requests are executed one at a time. Each response is held until everything that
 durable. The loop keeps serving during disk writes, and the journal's writer thread wakes it after each batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

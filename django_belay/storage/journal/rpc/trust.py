@@ -1,7 +1,5 @@
 """The users that a journal owner and its clients trust."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_belay._platform import files

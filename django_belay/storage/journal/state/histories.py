@@ -1,7 +1,5 @@
 """The table of steps or events. A finished job's rows are stored together, as one entry of the projection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, MutableMapping, Set
 from heapq import merge
 from itertools import groupby

@@ -4,8 +4,6 @@ The records remain the only source of truth. Each recovery builds a new projecti
 store is closed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 Unlike the default backoff in ``contract.backoff``, it never exceeds 60 seconds, even with jitter.
 """
 
-from __future__ import annotations
-
 from django_belay.storage.journal.format.limits import MAX_TIME
 
 

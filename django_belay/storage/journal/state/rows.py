@@ -9,8 +9,6 @@ An operation record lists its effects as a JSON object::
 are applied exactly as recorded and never recomputed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final

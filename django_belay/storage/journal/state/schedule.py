@@ -3,8 +3,6 @@
 These schedules are created by Tay. The journal validates and preserves them, but doesn't run them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias

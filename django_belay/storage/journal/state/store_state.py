@@ -1,7 +1,5 @@
 """The contents of a journal, updated one record at a time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, MutableMapping
 from dataclasses import replace

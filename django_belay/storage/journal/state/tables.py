@@ -1,7 +1,5 @@
 """The mappings of a journal's state that are kept in its projection, and the encodings of their entries."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge

@@ -1,7 +1,5 @@
 """Pure functions that validate a Store-v2 event and apply it to a core job."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from django_belay.storage.journal.format.errors import journal_error

@@ -1,7 +1,5 @@
 """Record the outcomes of job attempts, fenced by their leases (§7)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The budgets only reject new work. They never prevent a store from opening or an 
 because finishing jobs is how a store gets back within them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

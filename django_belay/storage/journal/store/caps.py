@@ -1,7 +1,5 @@
 """The usage and the amounts of caps. The table has the columns of ``belay_x_usage`` in PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Claim jobs, renew their leases and reclaim expired leases (§6)."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

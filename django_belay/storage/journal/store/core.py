@@ -4,8 +4,6 @@ A core job is fully described by standard records. Any other job is an extended 
 records. A core job is promoted to an extended job by the first change that standard records can't represent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from operator import itemgetter
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Queries for finished jobs, which are kept in the state's projection instead of in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

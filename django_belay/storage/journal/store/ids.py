@@ -4,8 +4,6 @@ An ID is ``milliseconds since 2020-01-01 << 12 | counter``, so IDs ascend and fi
 in eight bytes followed by eight random bytes. For a key from another writer, an ID is derived from the key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence

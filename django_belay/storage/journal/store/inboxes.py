@@ -1,7 +1,5 @@
 """Find the stored messages of an address and the jobs that receive them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

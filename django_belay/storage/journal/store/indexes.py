@@ -4,8 +4,6 @@ Unfinished ("open") jobs are kept in memory as full rows. Lookups that include f
 projection.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from collections import Counter, defaultdict

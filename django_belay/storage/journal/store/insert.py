@@ -1,7 +1,5 @@
 """Inserting jobs (§5)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime

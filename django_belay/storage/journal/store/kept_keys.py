@@ -1,7 +1,5 @@
 """Keep the unique keys of pruned jobs. See :mod:`django_belay.records.kept_keys`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import Final

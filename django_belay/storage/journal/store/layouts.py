@@ -5,8 +5,6 @@ are left off the end while they have their defaults, which is also how older row
 RPC calls isn't listed, because both ends of a call run the same version.
 """
 
-from __future__ import annotations
-
 from dataclasses import MISSING, Field, fields
 from functools import cache
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Advance the lines of debounced and serial jobs. See :mod:`django_belay.records.lines`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ The state built from the journal's records is authoritative, and the indexes are
 requires the journal's lock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge

@@ -1,7 +1,5 @@
 """Queue messages for jobs. A message and its wake-up signal are written together, so none is ever lost."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal

@@ -1,7 +1,5 @@
 """Notifications within the journal owner that a queue has due jobs or that a job has finished (§9)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 

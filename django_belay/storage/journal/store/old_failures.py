@@ -1,7 +1,5 @@
 """Find the failed jobs that are still problems, and limit how many of them outlive their retention period."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from heapq import merge

@@ -1,7 +1,5 @@
 """The base class of the journal's storage operations, and the decorators that run them in transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from datetime import UTC, datetime

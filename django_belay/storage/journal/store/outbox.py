@@ -19,8 +19,6 @@ A row's sender has committed, so an error cannot be raised to it. The error is s
 instead, and the cursor moves on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

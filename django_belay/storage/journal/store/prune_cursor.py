@@ -1,7 +1,5 @@
 """A scan for expired rows that does not reread all the rows that waiting jobs still need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 

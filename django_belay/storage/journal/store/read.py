@@ -1,7 +1,5 @@
 """Queries for job lists, related jobs and queue statistics."""
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections import Counter, defaultdict

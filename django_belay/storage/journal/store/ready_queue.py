@@ -3,8 +3,6 @@
 Heap entries are deleted lazily. An entry whose job has changed is skipped when it reaches the top.
 """
 
-from __future__ import annotations
-
 import heapq
 import sys
 from collections import Counter, OrderedDict, defaultdict

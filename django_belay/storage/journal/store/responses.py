@@ -5,8 +5,6 @@ outcomes. Core records need no stored response, because an insert is recognized 
 its attempt number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

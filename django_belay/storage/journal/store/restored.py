@@ -1,7 +1,5 @@
 """Freeze the jobs that are newer than a restored database, because the rows that they refer to may be gone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 until a compaction removes them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Timestamps are in milliseconds. ``result`` is the result envelope as text, or ``
 UTF-8. Stored rows are never modified in place, so copy a row before changing it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from operator import itemgetter
@@ -21,7 +19,7 @@ from django_belay.storage.transfer import TIMESTAMP_COLUMNS, decode_bytes, encod
 from .timestamps import to_datetime
 
 #: Bytes as a JSON value. Only envelopes from other SDKs can be invalid UTF-8 and need the base64 form.
-Packed: TypeAlias = "str | dict[str, str]"
+Packed: TypeAlias = str | dict[str, str]
 #: Rows store bytes as export files do.
 pack, unpack = encode_bytes, decode_bytes
 

@@ -1,7 +1,5 @@
 """Queue options, schedules and fired schedule slots, which can change at runtime (§3, §8.5)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import islice

@@ -1,7 +1,5 @@
 """Signals to jobs. Only the latest payload is kept for each scope and name (§8.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """A set of job IDs that can be read in order from any position."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain

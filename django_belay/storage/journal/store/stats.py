@@ -1,7 +1,5 @@
 """Journal statistics for monitoring."""
 
-from __future__ import annotations
-
 from django_belay._platform import files
 from django_belay.contract.job import JSON
 from django_belay.storage.journal.files import layout

@@ -1,7 +1,5 @@
 """The lines of parked jobs that wait for the rate limits of steps. See ``records.step_lines``."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """A job's step history and event stream (§8.2, §3)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from datetime import datetime

@@ -4,8 +4,6 @@ See :class:`django_belay.storage.base.Storage` for each method's contract. Most 
 under the journal's lock, and return once its records are durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import copy

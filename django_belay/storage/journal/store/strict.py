@@ -4,8 +4,6 @@ Unsupported changes are rejected before anything is written. A failed attempt ke
 of its error message, and the store's retry policy determines when the job runs again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn
 

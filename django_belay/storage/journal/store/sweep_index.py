@@ -1,7 +1,5 @@
 """The candidates for a sweep's tasks. A sweep blocks other requests, so it must not read every job."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Convert between datetimes and journal timestamps, which are whole milliseconds since the Unix epoch."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final, overload

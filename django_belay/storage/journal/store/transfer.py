@@ -1,7 +1,5 @@
 """Export and import for the journal backend. See :mod:`django_belay.storage.transfer`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial

@@ -4,8 +4,6 @@ The rules come from the same contract functions as on PostgreSQL. Row and adviso
 because the journal owner runs one transaction at a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence, Set
 from dataclasses import replace

@@ -4,8 +4,6 @@ Such a record has two hashes per argument. The first describes unsaved instances
 here by the rule that wrote it. The second describes the contents of arbitrary objects, which a worker doesn't read.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import MappingView
 from datetime import date, time

@@ -1,7 +1,5 @@
 """Find the attributes that a step reset on a new model instance, if its record lacks their names, as those of 1.2 do."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

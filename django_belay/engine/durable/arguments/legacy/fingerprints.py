@@ -1,7 +1,5 @@
 """Keep the fingerprints of a job that a release up to 2.0 started. They are also part of its names and keys."""
 
-from __future__ import annotations
-
 from django_belay.engine.caller.current import find_caller
 
 

@@ -1,7 +1,5 @@
 """Remember the new model instances that a replayed step saved, if its record lacks their keys, as those of 1.1 do."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakKeyDictionary
 
