@@ -33,7 +33,6 @@ from django_belay.records.reserved import HIDDEN_STEPS
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled, Inserted
 
-T = TypeVar("T")
 # The default keeps a bare JobHandle valid under strict type checking.
 R_co = TypeVar("R_co", covariant=True, default=Any)
 
@@ -363,7 +362,7 @@ class JobHandle(Generic[R_co]):
     def _control(self, action: Action, join: bool) -> Controlled | Deferred[Controlled]:
         return self._apply(lambda job_id: control.apply(action, job_id, join=join))
 
-    def _apply(self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
+    def _apply[T](self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
         """Call ``operation`` with the job's final ID, which a deferred insert may still change."""
         result = operation(self.id)
         if self._insertion is not None and issubclass(type(result), Deferred):  # Keeps a lazy result lazy.

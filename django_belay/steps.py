@@ -7,7 +7,7 @@ import inspect
 import threading
 import uuid
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.files import File
@@ -46,7 +46,6 @@ __all__ = [
     "step",
 ]
 
-F = TypeVar("F", bound=Callable[..., Any])
 _Errors = type[Exception] | Sequence[type[Exception]]
 
 _JOB_OPTIONS = ("timeout", "max_attempts", "retry_for", "backoff", "retry_on", "give_up_on", "wait_in_place")
@@ -64,7 +63,7 @@ file_types.add(File)
 @overload
 def step[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
-def step(
+def step[F: Callable[..., Any]](
     *,
     name: str | None = None,
     cost: CostOption = None,

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from django_belay import conf
 from django_belay._api import reach
@@ -17,8 +16,6 @@ from django_belay.engine.enqueueing.rows import collect_meta
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import continuations
 
-T = TypeVar("T")
-
 
 class _ClientReader:
     """Reads keys for an enqueue. One that goes through the outbox does not wait for the answer."""
@@ -29,7 +26,7 @@ class _ClientReader:
     def list_key_holders(self, keys: Sequence[str], names: Sequence[str]) -> list[tuple[str, JSON]]:
         return self._ask(lambda reader: reader.list_key_holders(keys, names))
 
-    def _ask(self, read: Callable[[KeyReader], list[T]]) -> list[T]:
+    def _ask[T](self, read: Callable[[KeyReader], list[T]]) -> list[T]:
         client = storage_for_client()
         if not client.outbox:
             return read(client.storage)

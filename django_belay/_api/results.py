@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
@@ -31,9 +31,8 @@ from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
 from django_belay.storage.base.continuations import follow, get_latest
 
-T = TypeVar("T")
 #: A function that takes the job that it returned last time, if any.
-Poll: TypeAlias = Callable[[Job | None], T]
+type Poll[T] = Callable[[Job | None], T]
 
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2

@@ -7,7 +7,7 @@ them with the original, and a recreated database shares none. Nothing is written
 from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
@@ -22,8 +22,6 @@ from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter, Listener, Storage
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.store import JournalOperations
-
-T = TypeVar("T")
 
 _UNFINISHED = JobFilter(states=INCOMPLETE)
 
@@ -112,7 +110,7 @@ class CheckTie:
         self._identity = tie.read_identity()
         connection_created.connect(self._check_connection)
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         if call.method is JournalOperations.ack_and_claim and self._is_replaced():
             processes.terminate_self()  # Its connections and running jobs belong to the old file.
             raise Unavailable("The database was replaced, so this worker process is restarting.")

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.conf import ENVIRONMENT_VARIABLE
 from django.db import Error
@@ -45,7 +45,6 @@ from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.journal")
 
-T = TypeVar("T")
 
 #: The largest store that a client opens for a single operation. A larger one is too slow for a web request.
 MAX_ON_DEMAND_BYTES: Final = 32 * 2**20
@@ -242,7 +241,7 @@ class WaitForOwner:
             connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
         )
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         if call.method is JournalOperations.get_job:
             with suppress(JobNotFound):
                 return call.run_on(self._remote)
@@ -267,7 +266,7 @@ class OpenPerCall:
         self._temporary_owner: Owner | None = None
         self._has_owned = False
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         deadline = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
             if self._options.dedicated_owner or self._journal.has_owner():
@@ -349,7 +348,7 @@ class DuringSetup:
         self._policy = make_policy()
         self._options = options
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         if not is_setting_up():
             return self._policy.run(call)
         try:
@@ -404,7 +403,7 @@ class TakeOver:
         else:
             self._take_over()
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         if call.method is JournalOperations.reclaim_expired:
             self._deliver_steps_of_dead_workers(now=call.kwargs["now"])
         owner = self._owner

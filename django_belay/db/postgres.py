@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import cache, lru_cache, partial
 from inspect import ismethod
 from threading import Lock
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -60,8 +60,6 @@ from django_belay.storage.postgres.session import (
 from django_belay.storage.postgres.statements import has_low_estimate, is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.utils.masking import mask_secrets
-
-T = TypeVar("T")
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
@@ -218,7 +216,7 @@ class DjangoSession(CallersTransaction, Transaction):
         """Return whether there is no commit to wait for. A ``TestCase`` never commits, and ``run_inline()`` doesn't wait."""
         return not self.is_joined() or is_test_block(self.connection, 0) or bool(db.after_insert_hooks)
 
-    def defer(self, work: Callable[[], T], description: str) -> JoiningDeferred[T] | None:
+    def defer[T](self, work: Callable[[], T], description: str) -> JoiningDeferred[T] | None:
         """Call ``work`` after the commit. Without autocommit there is no commit hook, so return ``None``."""
         if not (self.connection.in_atomic_block and self.connection.commit_on_exit):
             return None

@@ -23,17 +23,15 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from django_belay.db.outbox.steps import atomic_step
 from django_belay.storage.base import Listener, Storage
 from django_belay.storage.journal.store.store import JournalOperations
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class Call(Generic[T]):
+class Call[T]:
     """An operation with its arguments. ``method`` is the operation as ``JournalOperations`` defines it."""
 
     method: Callable[..., T]
@@ -48,7 +46,7 @@ class Call(Generic[T]):
 class Policy(Protocol):
     """Decides on which store a client's calls run. Implementations are thread-safe."""
 
-    def run(self, call: Call[T]) -> T: ...
+    def run[T](self, call: Call[T]) -> T: ...
 
     def listener(self) -> Listener | None:
         """Return a new listener for notifications, or ``None`` if nothing would send any."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from threading import RLock
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import orjson
 from django.db import connections
@@ -36,8 +36,6 @@ from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store.store import JournalStore
-
-T = TypeVar("T")
 
 
 class _CopyingStore(JournalStore):
@@ -199,7 +197,7 @@ class _TemporaryJournal:
 class UseTemporary:
     """Runs calls on the current test's store, for callers such as commands that close their storage."""
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         return call.run_on(_journal.store())
 
     def listener(self) -> Listener | None:

@@ -7,7 +7,7 @@ is noticed at the next statement. A rollback discards the operations, like any o
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections
 
@@ -21,10 +21,8 @@ from django_belay._compat.django import (
 )
 from django_belay.deferred import Deferred, list_pending_operations
 
-T = TypeVar("T")
 
-
-class WithheldResult(Deferred[list[T]]):
+class WithheldResult[T](Deferred[list[T]]):
     """Reveals the result of a write that has been made, once the caller's outermost block has ended.
 
     It is not an ``on_commit()`` callback, so ``captureOnCommitCallbacks()`` doesn't count it. It holds only data,

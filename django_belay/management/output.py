@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, Protocol, TextIO, TypeVar
+from typing import Any, Final, Protocol, TextIO
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
@@ -25,8 +25,6 @@ from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.exceptions import BelayError
 from django_belay.management.arguments import ParsingCommand
 from django_belay.utils.printable import printable as one_line
-
-ResultT = TypeVar("ResultT", bound="Result")
 
 #: The exit status that a shell reports for a process killed by SIGPIPE.
 EXIT_BROKEN_PIPE: Final = 141
@@ -112,7 +110,7 @@ class PrintingCommand(ParsingCommand):
         else:
             write_table(self.stdout, columns, [row(item) for item in items])
 
-    def write_results(
+    def write_results[ResultT: Result](
         self, name: str, results: Iterator[ResultT], action: str, *, is_plan: bool
     ) -> list[ResultT]:
         """Write the result of an action for each item as it arrives, followed by the totals.

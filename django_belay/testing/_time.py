@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from django.conf import settings
 from django.test import override_settings
@@ -14,8 +14,6 @@ from django_belay.engine.clock import SystemClock
 from django_belay.exceptions import ConfigurationError
 from django_belay.handles import JobHandle
 from django_belay.testing.clock import SimClock
-
-_TestClass = TypeVar("_TestClass", bound=type)
 
 _clocks: list[SimClock] = []
 
@@ -35,7 +33,7 @@ class override_belay(override_settings):  # noqa: N801 - reads like override_set
         self.options = {"BELAY": self._merged()}
         super().enable()
 
-    def decorate_class(self, cls: _TestClass) -> _TestClass:
+    def decorate_class[T: type](self, cls: T) -> T:
         self.options = {"BELAY": self._merged()}
         return super().decorate_class(cls)
 

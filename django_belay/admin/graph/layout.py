@@ -9,9 +9,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from graphlib import TopologicalSorter
 from itertools import accumulate, pairwise
-from typing import Final, Generic, TypeVar
-
-Key = TypeVar("Key", bound=Hashable)
+from typing import Final
 
 #: Number of crossing-reduction passes. More passes make little difference.
 SWEEPS: Final = 8
@@ -30,7 +28,7 @@ class Position:
 
 
 @dataclass(frozen=True, slots=True)
-class Route(Generic[Key]):
+class Route[Key: Hashable]:
     """An edge routed through ``bends``, one for each column between its endpoints.
 
     Attributes:
@@ -44,7 +42,7 @@ class Route(Generic[Key]):
 
 
 @dataclass(frozen=True, slots=True)
-class Layout(Generic[Key]):
+class Layout[Key: Hashable]:
     """The positions of a graph's nodes and edges. ``rows`` is the total height in node heights."""
 
     positions: dict[Key, Position]

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from asgiref.sync import SyncToAsync, async_to_sync
 
@@ -15,15 +15,13 @@ from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.interruptible import Resource
 from django_belay.steps import require_job_run
 
-T = TypeVar("T")
-
 _loop_lock = threading.Lock()
 
 
 class JobThreadExecutor(Executor):
     """Runs functions in the thread of the job's ORM calls, whose connections the worker manages."""
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         sequence, task = require_job_run().calls.sequence, get_caller()
 
         def call() -> T:

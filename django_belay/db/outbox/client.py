@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from django.db import Error, OperationalError, connections
@@ -45,8 +45,6 @@ from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 
-R = TypeVar("R")
-T = TypeVar("T")
 
 #: The total time that a web process or an open transaction waits in one ``call_owner()``.
 RESPONSE_TIMEOUT_S: Final = 0.3
@@ -62,7 +60,7 @@ _MAX_WAITING: Final = 10_000
 _STORED: Final = object()
 
 
-class OutboxResult(JoiningDeferred[T]):
+class OutboxResult[T](JoiningDeferred[T]):
     """The result of a write that is made through the outbox. A committed row outlives this process."""
 
     def __init__(
@@ -176,7 +174,7 @@ class Outbox:
             return self._chain
         return None
 
-    def post(
+    def post[R, T](
         self,
         write: BaseWrite[R],
         then: Callable[[R], T],
@@ -217,7 +215,7 @@ class Outbox:
         self._posted[entry.request] = posted
         return posted.schedule(chain.alias)
 
-    def _send(
+    def _send[T](
         self, chain: table.Chain, posted: OutboxResult[T], then: Callable[[Any], T], now: datetime
     ) -> JoiningDeferred[T] | None:
         """Make a write outside a transaction."""
@@ -329,7 +327,7 @@ class Outbox:
         if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
             write.find_inbox(storage)  # The recipient's row may have been delivered in the meantime.
 
-    def call_owner(self, call: Callable[[JournalOperations], T]) -> T:
+    def call_owner[T](self, call: Callable[[JournalOperations], T]) -> T:
         """Call the owner. Raise ``Unavailable`` if it is unavailable and the caller must not wait.
 
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
@@ -340,7 +338,7 @@ class Outbox:
                 return self._call_owner(call, owner)
         return self._call_owner(call, self.running_owner)
 
-    def _call_owner(self, call: Callable[[JournalOperations], T], owner: RemoteStore) -> T:
+    def _call_owner[T](self, call: Callable[[JournalOperations], T], owner: RemoteStore) -> T:
         if not self.session.is_joined() and active_run():
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):

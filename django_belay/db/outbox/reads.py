@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import fields
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django_belay.contract.job import Event, Job, NewJob, RunStatus, Signal, Step
 from django_belay.contract.state import is_terminal
@@ -23,8 +23,6 @@ from django_belay.storage.journal.store.indexes import WINDOWED
 from django_belay.storage.journal.store.store import JournalOperations
 from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
 
-T = TypeVar("T")
-
 
 class ReadIndex:
     """A web process's policy. A call goes to ``fallback``, which may wait, only if ``_Reads`` cannot answer it."""
@@ -32,7 +30,7 @@ class ReadIndex:
     def __init__(self, fallback: Policy, outbox: Outbox) -> None:
         self._fallback, self._outbox = fallback, outbox
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         if call.method.__name__ not in vars(_Reads):
             return self._fallback.run(call)
         outbox = self._outbox
@@ -111,7 +109,7 @@ class _Reads(JournalOperations):
             (one for one in signals if not newer_than or (one.inserted_at or newer_than) > newer_than), None
         )
 
-    def _select(self, record: type[T], statement: str, *params: Any) -> list[T]:
+    def _select[T](self, record: type[T], statement: str, *params: Any) -> list[T]:
         return read_records(self._journal.index, self._chain.store, record, statement, *params)[0]
 
     def _list_writes(

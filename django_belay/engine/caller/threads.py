@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
 from contextvars import Context, ContextVar
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from django_belay.engine.caller.blocks import block
@@ -22,8 +22,6 @@ from django_belay.exceptions import Cancel, Interrupt, LeaseLost, Park, Snooze
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.durable_run import DurableRun
-
-T = TypeVar("T")
 
 
 class Threads:
@@ -112,7 +110,7 @@ class Starter(NamedTuple):
     sequence: CallSequence
     is_daemon: bool
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         with self._joined():
             return function()
 

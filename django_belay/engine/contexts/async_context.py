@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import datetime
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, NoReturn, overload
 
 import django_belay
 from django_belay.contract.job import JSON, Job
@@ -18,9 +18,6 @@ from django_belay.engine.contexts.sync_context import get_context
 from django_belay.engine.enqueueing.rows import ChildJob
 from django_belay.exceptions import Snooze
 from django_belay.parsing.durations import Duration
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class AsyncJobContext:
@@ -56,7 +53,7 @@ class AsyncJobContext:
         return self._context.log
 
     @must_await
-    async def step(
+    async def step[T](
         self,
         name: str,
         function: Callable[..., Awaitable[T]] | Callable[..., T],
@@ -86,14 +83,16 @@ class AsyncJobContext:
         return await call.run_async()  # type: ignore[no-any-return]
 
     @must_await
-    async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
+    async def on_abort[**P](
+        self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. See ``JobContext.on_abort()``."""
         job_run = self._job_run
         call = partial(durable.compensations.declare, job_run, step, args, kwargs)
         return await job_run.call_durable(call, in_job_thread=job_run.may_be_in_transaction)
 
     @must_await
-    async def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    async def withdraw_undo[**P](self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make the work of a step final. See ``JobContext.withdraw_undo()``."""
         job_run = self._job_run
         call = partial(durable.undo.withdraw, job_run, step, args, kwargs)
@@ -151,11 +150,13 @@ class AsyncJobContext:
         return await durable.races.race_tasks(branches)
 
     @overload
-    async def call(
+    async def call[**P, T](
         self, job: django_belay.JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     @overload
-    async def call(self, job: django_belay.JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def call[**P, T](
+        self, job: django_belay.JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     @must_await
     async def call(self, job: django_belay.JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job as a child job and return its typed result. See ``JobContext.call()``."""
@@ -233,7 +234,7 @@ class AsyncJobContext:
         except Snooze as snooze:
             await self._job_run.coordinator.suspend(snooze)
 
-    async def _call_enqueuing(self, function: Callable[[], T]) -> T:
+    async def _call_enqueuing[T](self, function: Callable[[], T]) -> T:
         """Call a function that enqueues jobs, in a thread that has the job's transactions and its state for ``META``."""
         job_run = self._job_run
         in_job_thread = bool(job_run.services.options.meta_sources) or job_run.may_be_in_transaction

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, 
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeAlias, TypeVar, overload
+from typing import Any, NoReturn, TypeAlias, overload
 
 import django_belay
 from django_belay.contract.job import JSON, Job
@@ -20,8 +20,6 @@ from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.parsing.durations import Duration, to_wait
 from django_belay.records.own_meta import get_own_meta
 
-P = ParamSpec("P")
-T = TypeVar("T")
 CallNext: TypeAlias = Callable[["JobContext"], Any]
 Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 
@@ -64,7 +62,7 @@ class JobContext:
             self._log = JobLog(logger, [self.id], job_log_fields(self.job))
         return self._log
 
-    def step(
+    def step[T](
         self,
         name: str,
         function: Callable[..., T],
@@ -108,7 +106,7 @@ class JobContext:
         )
         return call.run()  # type: ignore[no-any-return]
 
-    def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
+    def on_abort[**P](self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. The newest call runs first.
 
         To undo a step, use ``@step(undo=...)`` instead, which no crash can separate from the step.
@@ -128,7 +126,7 @@ class JobContext:
         """
         return durable.compensations.declare(durable.pools.joined(self._job_run), step, args, kwargs)
 
-    def withdraw_undo(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def withdraw_undo[**P](self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make the work of a step final, by removing the undo of each earlier call with these arguments.
 
         Raises:
@@ -247,11 +245,13 @@ class JobContext:
         return durable.races.Race(durable.pools.joined(self._job_run), branches).run()
 
     @overload
-    def call(
+    def call[**P, T](
         self, job: django_belay.JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     @overload
-    def call(self, job: django_belay.JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def call[**P, T](
+        self, job: django_belay.JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     def call(self, job: django_belay.JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job as a child job, and return its result as the function's annotated return type.
 

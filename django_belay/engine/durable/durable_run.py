@@ -7,7 +7,7 @@ from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from django_belay._compat import frames
 from django_belay._compat.cpython import find_running_loop
@@ -44,7 +44,6 @@ from django_belay.records.step_history import without_try
 from django_belay.storage.base import ChildOutcome
 from django_belay.storage.base.job_transaction import WatchedTransaction
 
-T = TypeVar("T")
 _NO_ERROR = Ending()
 
 
@@ -320,7 +319,7 @@ class DurableRun:
         if self._calls:
             self.calls.close()
 
-    def write(self, operation: Callable[..., T], *args: Any) -> T:
+    def write[T](self, operation: Callable[..., T], *args: Any) -> T:
         """Call a storage method with the current time, and retry it during an outage. This blocks."""
 
         def call() -> T:
@@ -329,7 +328,7 @@ class DurableRun:
 
         return self.steps.retry(call)
 
-    def run_step(self, name: str, body: Callable[[], T]) -> T:
+    def run_step[T](self, name: str, body: Callable[[], T]) -> T:
         """Call ``body``, which runs or replays a step, and return once the job may observe its outcome."""
         coordinator = self.find_thread_coordinator()
         try:
@@ -412,14 +411,14 @@ class DurableRun:
             self.url_rule = get_url_rule(rules)
             follow(self.url_rule)
 
-    async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
+    async def call_durable[T](self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""
         try:
             return await self.call_in_order(function, in_job_thread)
         except (Park, Snooze) as request:
             await self.coordinator.suspend(request)
 
-    async def call_in_order(self, function: Callable[[], T], in_job_thread: bool = False) -> T:
+    async def call_in_order[T](self, function: Callable[[], T], in_job_thread: bool = False) -> T:
         self.calls.begin_call()
         async with self.coordinator.in_order():
             self.calls.check_stop()

@@ -10,7 +10,7 @@ message is still skipped, but a Celery task is sent in every run.
 import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django_belay._compat.cpython import is_logging
 from django_belay.contract.job import JSON, Job, NewJob
@@ -26,8 +26,6 @@ from django_belay.engine.durable.short_calls import enqueues, foreign_tasks
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.storage.base import Inserted
-
-T = TypeVar("T")
 
 
 class RunningJob:
@@ -51,7 +49,7 @@ class RunningJob:
         """Return whether the caller is cleaning up after a timeout, a shutdown or a lost lease."""
         return is_handling_interrupt()
 
-    def send_once(
+    def send_once[T](
         self,
         verb: str,
         description: str,
@@ -69,7 +67,7 @@ class RunningJob:
         names = [f"{verb}-{fingerprint(identity)[:12]}" for identity in identities]
         return send_once(self._job_run, description, names, send, skip)
 
-    def send_task_once(
+    def send_task_once[T](
         self,
         task: foreign_tasks.Task,
         send: Callable[[], T],

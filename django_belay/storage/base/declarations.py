@@ -6,9 +6,7 @@ protocol that has none is a write that is not repeatable.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,7 +17,7 @@ class Declaration:
     is_read_only: bool = False
     is_repeatable: bool = False
 
-    def __call__(self, method: F) -> F:
+    def __call__[F: Callable[..., Any]](self, method: F) -> F:
         vars(method)["declaration"] = self
         return method
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 
 from django_belay.contract.actions import (
     Action,
@@ -52,11 +52,10 @@ from django_belay.storage.base.sleeps import reject_sleeping
 if TYPE_CHECKING:
     from django_belay.storage.base import Storage
 
-T = TypeVar("T")
 _get_key = attrgetter("unique_key")
 
 
-class BaseWrite(Generic[T]):
+class BaseWrite[T]:
     """A change with a result of type ``T``. ``str()`` describes it for messages, without its payload."""
 
     #: Whether PostgreSQL makes it inside the caller's transaction by default, rather than after the commit.
@@ -207,7 +206,7 @@ class PutSignal(BaseWrite[list[int]]):
     def run(self, storage: Storage, now: datetime) -> list[int]:
         return self.store(storage, storage.put_signal, now)[1]
 
-    def store(self, storage: Storage, operation: Callable[..., T], now: datetime) -> tuple[str, T]:
+    def store[T](self, storage: Storage, operation: Callable[..., T], now: datetime) -> tuple[str, T]:
         """Store the signal with ``operation``, and return its scope and the operation's result."""
         if isinstance(self.target, str):
             return self.target, operation(self.target, self.name, self.payload, to_job=False, now=now)

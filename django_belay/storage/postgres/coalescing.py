@@ -7,12 +7,8 @@ and a thread switch per request with one per batch.
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from django_belay.storage.base.job_transaction import find_job_transaction
-
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 #: The number of batches among which busy threads are divided, so that some run while the others wait for the
 #: database. Fewer batches would leave the process idle, and more would cost more than they gain.
@@ -32,7 +28,7 @@ class RunSeparately(Exception):
 _NO_RESULT = RunSeparately()
 
 
-class Coalescer(Generic[Q, R]):
+class Coalescer[Q, R]:
     """A batcher for requests from multiple threads.
 
     A request waits until a batch finishes or becomes slow, or until the waiting requests are enough for one of
@@ -135,7 +131,7 @@ class Coalescer(Generic[Q, R]):
                 batch[0].gate.release()
 
 
-class _Request(Generic[Q, R]):
+class _Request[Q, R]:
     """A request whose thread blocks on ``gate`` until its batch has run or it becomes the leader."""
 
     __slots__ = ("batch", "gate", "is_leader", "query", "result")

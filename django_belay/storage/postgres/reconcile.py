@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from copy import copy
 from datetime import datetime
 from itertools import chain
-from typing import Self, TypeVar
+from typing import Self
 
 from django_belay.contract import names, transition
 from django_belay.contract.job import Signal
@@ -31,7 +31,6 @@ from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
 
-T = TypeVar("T")
 
 # Jobs woken per transaction. Most jobs lock up to three signal scopes.
 WAKE_BATCH_SIZE = 100
@@ -140,7 +139,7 @@ class ReconcileMixin(SignalMixin):
                 job_ids, signal_names = map(list, zip(*to_jobs, strict=True))
                 self.session.run("mark_late_signals", {"job_ids": job_ids, "names": signal_names, "now": now})
 
-    def _repair(
+    def _repair[T](
         self,
         items: Sequence[T],
         operation: Callable[[Transaction, Sequence[T], int | None], int],

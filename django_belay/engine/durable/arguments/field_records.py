@@ -1,7 +1,7 @@
 """Read and write what a job has stored about the fields of its new model instances."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from django_belay.contract.encryption import decrypt, encrypt, is_encrypted
 from django_belay.contract.job import Job, Step
@@ -14,8 +14,6 @@ from django_belay.records.crashes import has_died
 from django_belay.records.instance_fields import MAX_FIELD_BYTES, FieldKey, InstanceFields, encode_given
 from django_belay.records.reserved import GIVEN, ORIGIN_KEY, RETRY, SAVED
 from django_belay.records.step_history import Header, read_header, read_value
-
-T = TypeVar("T")
 
 
 class CallRecord(NamedTuple):
@@ -77,7 +75,7 @@ class FieldRecords:
             with self._run.uninterrupted():
                 self._call_storage(lambda: storage.write_signal(scope, GIVEN, payload, now=now))
 
-    def _call_storage(self, operation: Callable[[], T]) -> T:
+    def _call_storage[T](self, operation: Callable[[], T]) -> T:
         def call() -> T:
             with self._services.gate:
                 return operation()

@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from asgiref.sync import sync_to_async
 
@@ -18,13 +18,11 @@ from django_belay.engine.hooks import Hooks
 from django_belay.engine.telemetry import call_hook
 from django_belay.storage.base.job_transaction import find_job_transaction
 
-T = TypeVar("T")
-
 
 class Caller(Protocol):
     """Runs a blocking function outside of the event loop."""
 
-    async def __call__(self, function: Callable[[], T], /) -> T: ...
+    async def __call__[T](self, function: Callable[[], T], /) -> T: ...
 
 
 async def call_sync[T](function: Callable[[], T]) -> T:
@@ -40,7 +38,7 @@ class SharedThread:
         self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         future: Future[T] = Future()
         with self._changed:
             self._calls.append((future, partial(copy_context().run, function)))
@@ -103,7 +101,7 @@ class BlockingCalls:
         self._lock = threading.Lock()
         self._busy = 0
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         """Call a function in a pool thread and return its result.
 
         Cancellation is deferred until the call returns, so that writes complete before the job is acked.
@@ -141,7 +139,7 @@ class BlockingCalls:
         for _ in self._threads:
             self._calls.put(None)
 
-    def _submit(self, function: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, function: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()
         with self._lock:
             self._busy += 1

@@ -41,7 +41,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django_belay.engine.caller.blocks import block
 from django_belay.engine.durable import tasks
@@ -58,7 +58,6 @@ from django_belay.records.step_history import without_try
 if TYPE_CHECKING:
     from django_belay.engine.durable.durable_run import DurableRun
 
-T = TypeVar("T")
 
 #: How often to look again at a task that is doing something other than a durable call.
 TICK_S = 0.005
@@ -119,7 +118,7 @@ class Coordinator:
         root = self._job_run.root
         return not root.live_tasks and root.owner is asyncio.current_task()
 
-    async def call(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
+    async def call[T](self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Call engine code that may block on storage."""
         caller = call_sync if in_job_thread else self._job_run.caller
         token = called_from_task.set(True)
@@ -143,7 +142,7 @@ class Coordinator:
             self._short_calls.discard(token)
             self._note_progress()
 
-    async def run_step(self, name: str, body: Callable[[], Awaitable[T]]) -> T:
+    async def run_step[T](self, name: str, body: Callable[[], Awaitable[T]]) -> T:
         """Await ``body``, which runs or replays a step, and return or raise once the job may observe that."""
         if self._has_ended:
             raise LeaseLost
@@ -164,7 +163,7 @@ class Coordinator:
             await self._wait_to_observe(record, name)
             return value
 
-    def run_step_in_thread(self, name: str, body: Callable[[], T]) -> T:
+    def run_step_in_thread[T](self, name: str, body: Callable[[], T]) -> T:
         """Like ``run_step()``, for synchronous code that one of the job's tasks has called."""
         record = self._get_record_name(name)
         with self._open_step(name, record, None):

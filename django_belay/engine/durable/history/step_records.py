@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
@@ -37,8 +37,6 @@ from django_belay.records.step_history import (
 )
 from django_belay.storage.base import NewStep, StepWritten, Storage
 from django_belay.storage.base.steps import PendingStep
-
-T = TypeVar("T")
 
 
 class StepRecords:
@@ -190,7 +188,7 @@ class StepRecords:
             self._remember(NewStep(name=name, value=value), value)
         return value
 
-    def retry(self, operation: Callable[[], T]) -> T:
+    def retry[T](self, operation: Callable[[], T]) -> T:
         """Call a storage operation that is safe to repeat, and retry it during an outage."""
         return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 

@@ -15,15 +15,12 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from importlib import resources
 from itertools import chain
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from crc32c import crc32c
 
 from django_belay._platform import files
 from django_belay.storage.journal.format.errors import journal_error
-
-K = TypeVar("K", bytes, str)
-V = TypeVar("V")
 
 #: The number of rows that a long scan reads at a time.
 PAGE: Final = 256
@@ -161,7 +158,7 @@ def _remove(path: str) -> None:
         os.unlink(path)
 
 
-class Table(MutableMapping[K, V]):
+class Table[K: (bytes, str), V](MutableMapping[K, V]):
     """A mapping that is stored in a projection and iterates in key order. It can be read from any thread.
 
     Args:

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import orjson
 
@@ -18,8 +18,6 @@ from django_belay.storage.journal.format.snapshot import CoreJob, JobState
 from .projection import PAGE, Projection, Table
 from .rows import ExtendedJob
 
-J = TypeVar("J", CoreJob, ExtendedJob)
-
 #: The state in which a core job is stored in the projection.
 FINISHED_STATES: Final[dict[JobState, State]] = {
     "completed": "succeeded",
@@ -33,7 +31,7 @@ _INDEXED_COLUMNS: Final = (
 )  # fmt: skip
 
 
-class JobTable(Table[bytes, J]):
+class JobTable[J: (CoreJob, ExtendedJob)](Table[bytes, J]):
     """Jobs by ID. Unfinished jobs are kept in ``open``, and move to the projection when they finish."""
 
     def __init__(self, *args: Any) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from copy import copy
 from datetime import UTC, datetime
 from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Self
 
 from django_belay.storage.journal.files.journal import Journal
 
@@ -15,10 +15,6 @@ from .memory import Memory
 from .notify import Notifier
 from .restored import follow_marked_jobs
 from .transaction import Transaction
-
-P = ParamSpec("P")
-S = TypeVar("S", bound="Operations")
-T = TypeVar("T")
 
 _NEVER: Final = datetime.min.replace(tzinfo=UTC)
 
@@ -49,12 +45,14 @@ class Operations:
         view.capacity = Capacity(self.memory, max_state_bytes=None, max_history_bytes=None)
         return view
 
-    def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
+    def _write[T](self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         result = self._apply(name, now, operation)
         self._wait()
         return result
 
-    def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:
+    def _apply[T](
+        self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1
+    ) -> T:
         """Run a transaction and store its result for the current request, or reuse it if that was resent.
 
         Args:
@@ -78,7 +76,7 @@ class Operations:
 
         return self._transact(name, now, run_and_store)
 
-    def _transact(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
+    def _transact[T](self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
         if self._outer is not None:
             return operation(self._outer)
@@ -120,7 +118,7 @@ def locked[S: "Operations", **P, T](
     return run
 
 
-def atomic(
+def atomic[S: Operations, **P, T](
     name: str,
 ) -> Callable[[Callable[Concatenate[S, Transaction, P], T]], Callable[Concatenate[S, P], T]]:
     """Pass a method a transaction, commit it as the operation ``name``, and wait until it is durable.

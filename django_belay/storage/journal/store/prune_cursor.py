@@ -1,9 +1,7 @@
 """A scan for expired rows that does not reread all the rows that waiting jobs still need."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _START: Final = -(2**63)
 
@@ -19,7 +17,7 @@ class PruneCursor:
         self._since_ms = _START
         self._is_first_pass = True
 
-    def find_unneeded(
+    def find_unneeded[T](
         self, read: Callable[[int], Iterable[tuple[int, T]]], is_needed: Callable[[T], bool]
     ) -> Iterator[T]:
         """Yield the next rows to prune. ``read`` yields the time and the row of each from a given time on."""
