@@ -33,6 +33,39 @@ PLACES = {
     Place.VALUE: ("Marked values", "Keys that give a stored JSON object a special meaning."),
     Place.QUEUE: ("Notifications", "Queue names that appear only in notifications."),
 }
+#: The formats that a record's name doesn't show.
+TAIL = """## Names of calls
+
+A call's name contains its position in each enclosing step or task, as in `checkout#1/charge#2` or `process[2]/download#1`.
+A `ctx.step()` keeps the contract's plain value, so its arguments take one more record, `$saved`.
+
+## Run rules
+
+`$sharing:rules:<names>` states [what every run of the job sees](replay.md#what-a-run-sees) (`records/run_rules.py`):
+
+| Name | Meaning |
+|---|---|
+| `jsonb`, `sorted` | The keys of `meta`, and of an input without a stored order, are in PostgreSQL's order, or sorted. A continuation inherits this in `$key_order`. |
+| `urls` | URLs start with `FORCE_SCRIPT_NAME`. |
+| `schedule` | `ctx.job` has the `cron_name` and `cron_slot` of the first link. |
+| `baggage` | The job gets its stored OpenTelemetry baggage. |
+
+## A handler's stop
+
+When [a handler stops a job](replay.md#errors-that-calls-have-followed), a marker lists the later calls and the records that would stop the job again:
+
+| The job | Marker | A retry by ID |
+|---|---|---|
+| Fails | `$cleanup:undone` | Renames it to `$forced:<n>` |
+| Is frozen | `$cleanup:held:accident:<n>` | Copies it to `$forced:rerun:<n>` |
+
+Later runs ignore the records that a `$forced` marker lists, and store new ones as `$again:<n>:<record>`.
+The error entries have `handler_step`, `fallback_step`, `no_rerun` and `decision` for the job's parent and its operator.
+
+## Continuations
+
+Each link adds 1,000,000,000 to the `seq` of its events. Only the first has `cron_name` and `cron_slot`, because the pair is unique (§8.5).
+"""
 NOTES = {
     Trait.HIDDEN: "Hidden.",
     Trait.FORK_POINT: "A fork can start here.",
@@ -57,4 +90,4 @@ def render() -> str:
                     notes = (NOTES[one] for one in record.traits if one in NOTES)
                     lines.append(" ".join([f"* `{record.pattern}`:", record.purpose, *notes]))
             lines.append("")
-    return "\n".join(lines)
+    return "\n".join([*lines, TAIL])
