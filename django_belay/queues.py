@@ -103,7 +103,7 @@ def put(name: str, **opts: Any) -> QueueInfo:
     """Replace all of a queue's runtime options and return the queue. Omitted options revert to the settings.
 
     - ``limit``: The concurrency per worker process, or ``{"min": 1, "max": 8}`` for an adaptive range.
-    - ``global_limit``: The concurrency across all workers.
+    - ``global_limit``: The concurrency across all workers. With a ``partition``, it applies to each key.
     - ``rate``: A rate limit, such as ``{"allowed": 100, "period": "1m"}``. Add
       ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues. With
       ``"strict": True``, no interval exceeds the limit. ``"per_key": True`` gives each partition key a strict
