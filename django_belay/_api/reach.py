@@ -38,11 +38,8 @@ is_unlimited = ContextVar("belay_reaches_every_schema", default=False)
 @contextmanager
 def every_schema() -> Iterator[None]:
     """Reach what the public schema does, for a caller whose access has been checked."""
-    token = is_unlimited.set(True)
-    try:
+    with is_unlimited.set(True):
         yield
-    finally:
-        is_unlimited.reset(token)
 
 
 def get_tenant() -> str | None:

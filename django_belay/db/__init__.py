@@ -127,11 +127,8 @@ def without_waiting_for_owner() -> Iterator[None]:
 
     They still start an owner on demand, and wait for it unless it is slow to open the store.
     """
-    token = waits_for_owner.set(False)
-    try:
+    with waits_for_owner.set(False):
         yield
-    finally:
-        waits_for_owner.reset(token)
 
 
 def without_jit() -> AbstractContextManager[None]:

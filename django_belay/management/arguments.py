@@ -67,13 +67,10 @@ class ParsingCommand(BaseCommand):
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        token = _stderr.set(OutputWrapper(options["stderr"]) if options.get("stderr") else self.stderr)
-        try:
+        with _stderr.set(OutputWrapper(options["stderr"]) if options.get("stderr") else self.stderr):
             for key in [key for key in options if key.startswith(_REPEATED)]:
                 warn_ambiguous(f"{options.pop(key)} was given different values. Using the last value.")
             return super().execute(*args, **options)
-        finally:
-            _stderr.reset(token)
 
     def check(self, *args: Any, **options: Any) -> None:
         with suppress(BrokenPipeError):  # Only warnings are written here. Errors are raised.

@@ -175,11 +175,8 @@ class History:
             elif won[0]:  # A scheduler can send a task for each tenant, for example.
                 enqueue.insert_many([replace(job, cron_name=entry.name)], conf.clock().now())
 
-        token = scheduled_enqueue.set(enqueue_job)
-        try:
+        with scheduled_enqueue.set(enqueue_job):
             yield
-        finally:
-            scheduled_enqueue.reset(token)
             # The task may have gone to the broker, or a lock or an error kept it from being sent.
             if not won and not self.is_interrupted:
                 self._pass_over(entry, datetime.now(UTC))

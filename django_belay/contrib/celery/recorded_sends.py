@@ -49,11 +49,8 @@ def _record(method: Callable[..., Any], describe: Callable[..., running.Task]) -
 
 @contextmanager
 def unrecorded() -> Iterator[None]:
-    token = _is_sending.set(True)
-    try:
+    with _is_sending.set(True):
         yield
-    finally:
-        _is_sending.reset(token)
 
 
 def _describe_task(

@@ -95,16 +95,13 @@ class TaskRunner:
     def run(self, message: Message | None, call: dict[str, Any]) -> JSON:
         """Run the job's message. If it has none, get one by calling ``apply_async()`` with ``call``."""
         _, self._soft_limit_s = _get_call_limits(self._context.job, message.headers if message else None)
-        token = current_task_run.set(self._run)
-        try:
+        with current_task_run.set(self._run):
             last_event, stored_message = self._read_events()
             message = stored_message or message or self._apply_async(**read_input(call))
             if message is not None:
                 self._run.task_id, self._run.retries = message.task_id, message.retries
                 self._run_message(message, last_event)
             return self._run.result
-        finally:
-            current_task_run.reset(token)
 
     def _apply_async(self, *, args: Any, kwargs: Any, options: dict[str, Any]) -> Message | None:
         """Send the task as beat does. Return its message, unless that went to the broker or was not sent."""

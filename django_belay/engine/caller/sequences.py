@@ -238,11 +238,8 @@ class CallSequence:
 
     @block
     def entered(self) -> Generator[None]:
-        token = self.enter()
-        try:
+        with self.enter():
             yield
-        finally:
-            current_sequence.reset(token)
 
 
 current_sequence: ContextVar[CallSequence | None] = ContextVar("belay_sequence", default=None)

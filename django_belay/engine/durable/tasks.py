@@ -51,12 +51,8 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
             sequence = outer.add_task(_get_name(named))
         sequence.unawaited.hand_over(coroutine)
         sequence.unawaited.hand_over(named)
-        token, handler_token = _task_sequence.set(sequence), started_by_handler.set(is_handling_interrupt())
-        try:
+        with _task_sequence.set(sequence), started_by_handler.set(is_handling_interrupt()):
             task = sequence.owner = create(loop, coroutine, **options)
-        finally:
-            _task_sequence.reset(token)
-            started_by_handler.reset(handler_token)
         watch(sequence, task)
         return task
 

@@ -121,14 +121,11 @@ class Coordinator:
     async def call[T](self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Call engine code that may block on storage."""
         caller = call_sync if in_job_thread else self._job_run.caller
-        token = called_from_task.set(True)
-        try:
+        with called_from_task.set(True):
             if caller is call_sync and self._job_run.root.live_tasks:
                 # Another task's synchronous code may be blocked in the job's thread until this call returns.
                 return await self._thread.call(function)
             return await caller(function)
-        finally:
-            called_from_task.reset(token)
 
     @asynccontextmanager
     async def in_order(self) -> AsyncIterator[None]:

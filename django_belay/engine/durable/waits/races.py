@@ -134,12 +134,8 @@ class Race:
 
     def _run_until_blocked(self, name: str, error: Interrupt | None = None) -> Any:
         self._ended.add(name)
-        in_branch_token, error_token = in_branch.set(True), branch_error.set(error)
-        try:
+        with in_branch.set(True), branch_error.set(error):
             return self._call_branch(name)
-        finally:
-            in_branch.reset(in_branch_token)
-            branch_error.reset(error_token)
 
     def _call_branch(self, name: str) -> Any:
         outer, path = self._outer, join_path(self._name, name)
@@ -147,11 +143,8 @@ class Race:
         sequence = CallSequence(
             outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step
         )
-        token = branch_start.set(BranchStart(self._started_at, self._calls.begun))
-        try:
+        with branch_start.set(BranchStart(self._started_at, self._calls.begun)):
             return sequence.call(self._branches[name])
-        finally:
-            branch_start.reset(token)
 
     def _finish(self, name: str) -> None:
         self._calls.check_stop()
