@@ -6,11 +6,9 @@ job cancels ``ship``, so its effects are two ``undos``, one of ``stopped`` and o
 Nothing tells whether a running job has another step, at which it would stop. What follows from that is only *possible*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Step
@@ -18,16 +16,13 @@ from django_belay.contract.state import is_terminal
 from django_belay.records.compensations import list_due, list_work_to_undo
 from django_belay.records.reserved import SHARING
 from django_belay.records.shared_compensations import RELEASED, identify, list_held, merge_lists
-from django_belay.storage.base import Controlled, trees
+from django_belay.storage.base import Controlled, Storage, trees
 from django_belay.storage.base.child_work import sort_awaited
 from django_belay.storage.base.reads import read_outlines
 
 from .forecast import Forecast
 from .relatives import read_batches, read_descendants
 from .values import Item
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 class _Abort(NamedTuple):

@@ -1,12 +1,9 @@
 """Predict the storage's results for an action, with the functions that the storage itself calls. Nothing is written."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry
 from django_belay.contract.job import Job
@@ -23,16 +20,13 @@ from django_belay.records.retry_reasons import CANCELLED_AGAIN
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.records.succession import Succession
 from django_belay.records.unfreezing import is_frozen_by_handler
-from django_belay.storage.base import Controlled, trees, writes
+from django_belay.storage.base import Controlled, Storage, trees, writes
 from django_belay.storage.base.continuations import resolve_ids
 from django_belay.storage.base.erasure import find_spreads
 from django_belay.storage.base.reads import read_outlines
 from django_belay.storage.base.retries import find_retry_refusal, list_retrying
 
 from .relatives import read_batches, read_descendants
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 def get_parked_state(storage: Storage, job: Job) -> State:

@@ -1,21 +1,16 @@
 """Read jobs and their descendants from the storage, a batch at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched, chain
-from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.reserved import ENQUEUER_TAG, SPAWN
 from django_belay.records.tags import TagDigests, get_tags, with_enqueued
+from django_belay.storage.base import Storage
 from django_belay.storage.base.continuations import list_link_ids, read_last_links
 from django_belay.storage.base.reads import BATCH, read_jobs, read_outlines
 from django_belay.storage.base.retries import iter_aborted_children
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 def read_batches(storage: Storage, ids: Iterable[int]) -> Iterator[dict[int, Job | None]]:

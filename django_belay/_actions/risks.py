@@ -1,10 +1,7 @@
 """Find the jobs on which an action could lose, undo or repeat work as a side effect. A group skips them."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import Job
@@ -18,6 +15,7 @@ from django_belay.records.reserved import FOLLOWED
 from django_belay.records.succession import get_replacing_id, was_successor
 from django_belay.records.tags import TagDigests
 from django_belay.records.unfreezing import is_frozen_by_handler, is_rerun_refused
+from django_belay.storage.base import Storage
 from django_belay.storage.base.ancestry import Ancestry
 from django_belay.storage.base.erasure import find_owing, find_spreads
 from django_belay.storage.base.reads import read_outlines
@@ -26,9 +24,6 @@ from .forecast import get_parked_state
 from .relatives import has_other_tags, read_descendants
 from .undone_work import find_undone_work
 from .values import Risk
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 def find_risks(

@@ -1,11 +1,9 @@
 """Tag the jobs that were stored before ``TAGS`` had its present names, or by a program that doesn't tag."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import batched
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from django_belay import conf
 from django_belay.contract.job import Job
@@ -16,11 +14,8 @@ from django_belay.records.messages import read_link
 from django_belay.records.reserved import CLEANUP
 from django_belay.records.tags import Tags, get_tags, is_untagged, layer_tags
 from django_belay.registry import registry
-from django_belay.storage.base import JobFilter
+from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.base.reads import BATCH, iter_jobs, read_jobs
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 class Tagged(NamedTuple):

@@ -1,13 +1,11 @@
 """Find the jobs whose work may have been undone, so that resuming them could ship a refunded order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, RunStatus, Step
@@ -17,14 +15,12 @@ from django_belay.records.cleanup import COMPENSATING, STARTED, find_own_childre
 from django_belay.records.compensations import DECLARED, list_compensations
 from django_belay.records.messages import get_first_id
 from django_belay.records.unfreezing import get_fallback_step, get_handler_step
+from django_belay.storage.base import Storage
 from django_belay.storage.base.ancestry import Ancestry
 
 from .forecast import Forecast
 from .relatives import read_batches
 from .values import Risk
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 def find_undone_work(

@@ -4,14 +4,13 @@ A tenant's filters select its own jobs. By ID, it also reaches public jobs and t
 schemas. Any other job seems not to exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from django.db.models import QuerySet
 from django.utils.asyncio import async_unsafe
 
 from django_belay._compat.cpython import find_running_loop
@@ -28,9 +27,6 @@ from django_belay.records.tenancy import get_schema, is_custom_scope, to_tenant_
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.continuations import find_job
 from django_belay.storage.base.reads import read_jobs
-
-if TYPE_CHECKING:
-    from django.db.models import QuerySet
 
 is_unlimited = ContextVar("belay_reaches_every_schema", default=False)
 

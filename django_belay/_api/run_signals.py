@@ -1,9 +1,6 @@
 """The hooks that connect the engine to a project, and send the Django signals of its jobs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from django_belay import signals
 from django_belay._api import site_urls
@@ -28,12 +25,10 @@ from django_belay.db.instances import describe_instance, load_instance
 from django_belay.db.step_callbacks import watch_callbacks
 from django_belay.db.step_transactions import connections_need_reset, find_block, watch_transactions
 from django_belay.db.transactions import close_own_connections
+from django_belay.engine.contexts.sync_context import JobContext
 from django_belay.engine.hooks import Hooks, StoredOutcome
 from django_belay.engine.telemetry import call_hook, outcome_name
 from django_belay.records.run_rules import SITE_URLS
-
-if TYPE_CHECKING:
-    from django_belay.engine.contexts.sync_context import JobContext
 
 
 def project_hooks() -> Hooks:

@@ -1,18 +1,13 @@
 """Read the ancestors of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
 from django_belay.exceptions import JobNotFound
+from django_belay.storage.base import Storage
 from django_belay.storage.base.continuations import follow
 from django_belay.storage.base.reads import read_jobs
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 class Ancestry:

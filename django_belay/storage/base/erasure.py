@@ -18,14 +18,12 @@ Reports and warnings name only steps, kinds and IDs, and a dependent reads a res
 found through reserved keys and names of records, which erasing keeps, so it can be repeated.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import batched
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from django_belay.contract import envelope
 from django_belay.contract.actions import Erase, Retry
@@ -45,14 +43,11 @@ from django_belay.records.retry_reasons import SIDE_EFFECT_REASON
 from django_belay.records.step_history import unwrap
 from django_belay.records.tenancy import add_tenant_scopes, get_schema, to_public_scope
 from django_belay.records.wait_record import decode_wait_list, subscription_scope
-from django_belay.storage.base import Controlled
+from django_belay.storage.base import Controlled, Storage
 from django_belay.storage.base.ancestry import Ancestry
 from django_belay.storage.base.continuations import list_link_ids, read_last_links
 from django_belay.storage.base.reads import BATCH, read_outlines
 from django_belay.utils.log import get_logger
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 logger = get_logger("django_belay.client")
 
