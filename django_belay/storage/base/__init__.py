@@ -13,18 +13,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_belay.storage.base.acks import Ack, AckGroupError, AckResult, Applied, Stale
     from django_belay.storage.base.claims import (
-        Backoff,
         Claimed,
         ClaimRound,
         Demand,
-        FollowUps,
         LimitedDemand,
         Reclaimed,
         Renewal,
-        Rescue,
-        inherit_meta,
-        no_follow_ups,
-        no_rescue,
     )
     from django_belay.storage.base.control import Controlled, ReasonCode
     from django_belay.storage.base.jobs import ChildOutcome, Inserted, JobFilter, MemberState, QueueStats
@@ -39,63 +33,10 @@ if TYPE_CHECKING:
         StepWritten,
     )
 
-__all__ = [
-    "SHORT_HISTORY_STEPS",
-    "SHORT_STEP_BYTES",
-    "Ack",
-    "AckGroupError",
-    "AckResult",
-    "Applied",
-    "Backoff",
-    "Capabilities",
-    "ChildOutcome",
-    "ClaimRound",
-    "Claimed",
-    "Controlled",
-    "CronRow",
-    "Demand",
-    "FollowUps",
-    "ForeignCronRow",
-    "Inserted",
-    "JobFilter",
-    "LimitedDemand",
-    "Listener",
-    "MemberState",
-    "NewStep",
-    "NodeRow",
-    "QueueRow",
-    "QueueStats",
-    "ReasonCode",
-    "Reclaimed",
-    "Renewal",
-    "Rescue",
-    "SharedSweeps",
-    "Stale",
-    "StartResult",
-    "StepWritten",
-    "Storage",
-    "inherit_meta",
-    "no_follow_ups",
-    "no_rescue",
-]
-
 # Imported on first use, because a process that opens no storage needs only a few of the records.
 _LAZY = {
     "acks": ["Ack", "AckGroupError", "AckResult", "Applied", "Stale"],
-    "claims": [
-        "Backoff",
-        "Claimed",
-        "ClaimRound",
-        "Demand",
-        "FollowUps",
-        "LimitedDemand",
-        "Reclaimed",
-        "Renewal",
-        "Rescue",
-        "inherit_meta",
-        "no_follow_ups",
-        "no_rescue",
-    ],
+    "claims": ["Claimed", "ClaimRound", "Demand", "LimitedDemand", "Reclaimed", "Renewal"],
     "control": ["Controlled", "ReasonCode"],
     "jobs": ["ChildOutcome", "Inserted", "JobFilter", "MemberState", "QueueStats"],
     "maintenance": ["SharedSweeps"],

@@ -8,12 +8,10 @@ from django_belay.contract.fence import is_held, is_lease_expired
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Changes, Failed, Outcome, apply_outcome, reclaim_outcome
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import (
+from django_belay.storage.base import ClaimRound, Reclaimed, Renewal
+from django_belay.storage.base.claims import (
     Backoff,
-    ClaimRound,
     FollowUps,
-    Reclaimed,
-    Renewal,
     Rescue,
     inherit_meta,
     no_follow_ups,

@@ -14,7 +14,8 @@ from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
 from django_belay.records.retention import RetentionPolicy
-from django_belay.storage.base import NewStep, Storage, inherit_meta
+from django_belay.storage.base import NewStep, Storage
+from django_belay.storage.base.claims import inherit_meta
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
 from tests.behaviour.operations import ack_job, add, add_running, get_states

@@ -29,21 +29,23 @@ from django_belay.storage.base import (
     Ack,
     AckResult,
     Applied,
-    Backoff,
     Claimed,
     ClaimRound,
     Demand,
-    FollowUps,
     LimitedDemand,
     Reclaimed,
     Renewal,
-    Rescue,
     Storage,
+)
+from django_belay.storage.base.backlog import Backlog, add_up
+from django_belay.storage.base.claims import (
+    Backoff,
+    FollowUps,
+    Rescue,
     inherit_meta,
     no_follow_ups,
     no_rescue,
 )
-from django_belay.storage.base.backlog import Backlog, add_up
 from django_belay.storage.base.declarations import read, write
 from django_belay.utils.log import get_logger
 
