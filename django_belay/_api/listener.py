@@ -5,14 +5,12 @@ for async waiters. The connection opens with the first long wait and closes with
 only shorten the delay between polls, so losing one is harmless (§9).
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from asgiref.sync import sync_to_async
 
@@ -20,9 +18,7 @@ from django_belay import conf
 from django_belay.contract.notification import Ended
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Listener
+from django_belay.storage import base
 
 #: How long a waiter stays registered for notifications. It renews the registration halfway through.
 REGISTRATION_TTL_S = 60.0
@@ -129,7 +125,7 @@ class _SharedListener:
     def __init__(self) -> None:
         self._lock = threading.Lock()  # Guards _waiters, _listener and _background.
         self._waiters: list[_BaseResultWaiter] = []
-        self._listener: Listener | None = None
+        self._listener: base.Listener | None = None
         #: The waiter of the thread that reads notifications for as long as there are async waiters.
         self._background: ResultWaiter | None = None
         self._reading = threading.Lock()
@@ -161,7 +157,7 @@ class _SharedListener:
         elif listener is not None:
             self._close(listener)
 
-    def _close(self, listener: Listener) -> None:
+    def _close(self, listener: base.Listener) -> None:
         listener.close()
         with self._reading:
             listener.wait(0.0)  # The connection is only closed by the next read.

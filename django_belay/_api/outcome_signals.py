@@ -1,10 +1,7 @@
 """Send ``job_finished``. Any process does that for the jobs that it cancels."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from django_belay import signals
 from django_belay._api.extension_jobs import find_extension
@@ -15,10 +12,8 @@ from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.engine.telemetry import call_hook
 from django_belay.registry import registry
+from django_belay.storage import base
 from django_belay.storage.base import JobFilter
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
 #: A receiver of ``job_finished`` would make the jobs of every kind wait for their acks.
@@ -53,7 +48,7 @@ def send_finished(job: Job, state: State, outcome: str, duration_s: float) -> No
     )
 
 
-def find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
+def find_doomed(storage: base.Storage, finished: Sequence[Job]) -> list[Job]:
     """Return the workflow members that were cancelled, directly or not, because these stored rows finished.
 
     Settlement shares a transaction, and therefore ``finished_at``, with its cause. A member with several

@@ -1,9 +1,6 @@
 """Make an action treat a job that waits in place like a parked one, by having its run park first."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
 
 from django_belay import conf
 from django_belay._api.boundary import writes
@@ -13,10 +10,8 @@ from django_belay.contract.names import job_scope
 from django_belay.db import storage_for_client
 from django_belay.exceptions import StorageError
 from django_belay.records.reserved import IN_PLACE, PARK_REQUEST
+from django_belay.storage import base
 from django_belay.storage.base import Controlled
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 #: How long to wait for the runs to park. A worker that gets no notifications notices within ``IDLE_POLL``.
 TIMEOUT_S = 0.6
@@ -46,7 +41,7 @@ def complete(action: Action, results: list[Controlled]) -> list[Controlled]:
     return [by_id.get(result.job_id, result) for result in results]
 
 
-def _park(storage: Storage, job_ids: list[int]) -> dict[int, RunStatus]:
+def _park(storage: base.Storage, job_ids: list[int]) -> dict[int, RunStatus]:
     """Ask the runs that wait in place to park. Return the statuses of the jobs that they no longer hold."""
     markers = {pk: found for pk in job_ids if (found := storage.find_signal([job_scope(pk)], IN_PLACE))}
     deadline, is_asked = time.monotonic() + TIMEOUT_S, False

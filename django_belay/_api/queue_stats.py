@@ -1,20 +1,15 @@
 """Complete the statistics of queues that the storage backend returns."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from django_belay import conf
+from django_belay.storage import base
 from django_belay.storage.base import QueueStats
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
-
-def add_unwoken_jobs(stats: Sequence[QueueStats], storage: Storage, now: datetime) -> list[QueueStats]:
+def add_unwoken_jobs(stats: Sequence[QueueStats], storage: base.Storage, now: datetime) -> list[QueueStats]:
     """Count the jobs that a step's rate limit has room for as due, although no worker has woken them."""
     # The storage backend has loaded this. A process that opens none does not need it.
     from django_belay.records.step_limits import get_signatures

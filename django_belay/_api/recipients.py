@@ -1,9 +1,5 @@
 """Encrypt a signal or a message if the job that it is sent to is encrypted."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from django_belay import conf
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, Job, NewJob
@@ -12,10 +8,8 @@ from django_belay.exceptions import Unavailable
 from django_belay.records.approval_record import is_raw_answer
 from django_belay.records.encrypted_data import encrypt_value
 from django_belay.registry import registry
+from django_belay.storage import base
 from django_belay.storage.base.continuations import find_job
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 def protect_message(target: int | str, payload: JSON, start: NewJob | None = None) -> JSON:
@@ -36,7 +30,7 @@ def _needs_encryption(target: int | str, start: NewJob | None) -> bool:
         return True
     client = storage_for_client()
 
-    def read(storage: Storage) -> Job | None:
+    def read(storage: base.Storage) -> Job | None:
         return find_job(storage, target)
 
     try:

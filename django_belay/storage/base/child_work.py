@@ -5,10 +5,7 @@ fork has kept, notices those that were pruned, and omits those of a job's earlie
 the job continued. It takes two reads for each ``BATCH`` of jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import spawn_key_prefix
@@ -23,14 +20,12 @@ from django_belay.records.child_work import (
 )
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.replacement import FORKED, find_original_id
+from django_belay.storage import base
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.reads import BATCH, iter_jobs, read_outlines
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
-
-def find_child_work(storage: Storage, job: Job, steps: Sequence[Step]) -> ChildWork:
+def find_child_work(storage: base.Storage, job: Job, steps: Sequence[Step]) -> ChildWork:
     """Return what a job's descendants leave behind, except those that its fork or its original still relies on."""
     work = ChildWork()
     try:
@@ -42,7 +37,7 @@ def find_child_work(storage: Storage, job: Job, steps: Sequence[Step]) -> ChildW
     return work
 
 
-def _search(storage: Storage, job: Job, steps: Sequence[Step], work: ChildWork) -> None:
+def _search(storage: base.Storage, job: Job, steps: Sequence[Step], work: ChildWork) -> None:
     seen = {job.id, *_list_kept(storage, job, steps)}
     # The jobs to read next, and whether each is covered.
     pending = dict(_iter_children(storage, job.id, list_spawns(steps)))
@@ -66,7 +61,7 @@ def _search(storage: Storage, job: Job, steps: Sequence[Step], work: ChildWork) 
 
 
 def iter_histories(
-    storage: Storage, job_id: int, spawns: Sequence[Spawn]
+    storage: base.Storage, job_id: int, spawns: Sequence[Spawn]
 ) -> Iterator[tuple[int, Sequence[Step]]]:
     """Yield the ID and the outline of each child job of these spawns, and of its continuations and descendants."""
     pending, seen = [pk for pk, _ in _iter_children(storage, job_id, spawns)], {job_id}
@@ -83,7 +78,7 @@ def iter_histories(
 
 
 def sort_awaited(
-    storage: Storage, job_id: int, steps: Sequence[Step], *, cancelled: Container[int] = ()
+    storage: base.Storage, job_id: int, steps: Sequence[Step], *, cancelled: Container[int] = ()
 ) -> tuple[list[Job], list[Job]]:
     """Return the awaited children that a cleanup stops with their descendants, and those that were aborted on their own.
 
@@ -106,7 +101,7 @@ def sort_awaited(
     return roots, aborted
 
 
-def _list_awaited(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[Job]:
+def _list_awaited(storage: base.Storage, job_id: int, steps: Sequence[Step]) -> list[Job]:
     """Return the last link of each child that a job has waited for. Those that a fork has kept are not its own."""
     names = list_awaited_spawns(steps)
     spawns = [spawn for spawn in list_spawns(steps) if spawn.name in names] if names else []
@@ -116,7 +111,7 @@ def _list_awaited(storage: Storage, job_id: int, steps: Sequence[Step]) -> list[
 
 
 def iter_descendants(
-    storage: Storage, jobs: Sequence[Job], *, only_below: Callable[[Job], bool] = lambda job: True
+    storage: base.Storage, jobs: Sequence[Job], *, only_below: Callable[[Job], bool] = lambda job: True
 ) -> Iterator[Job]:
     """Yield the descendants of all links of some jobs, parents first. Only a link that has spawned costs a query."""
     ids: list[int] = []
@@ -130,13 +125,13 @@ def iter_descendants(
         ids = [child.id for child in children if child.started_at and only_below(child)]
 
 
-def _list_children(storage: Storage, parent_id: int) -> list[Job]:
+def _list_children(storage: base.Storage, parent_id: int) -> list[Job]:
     """Like ``storage.children()``, but read a page at a time. Bad data may have a cycle, which this leaves out."""
     children = iter_jobs(storage, JobFilter(parent_id=parent_id))
     return [child for child in children if child.id > parent_id][::-1]
 
 
-def _read(storage: Storage, ids: Sequence[int]) -> Iterator[tuple[int, Job | None, Sequence[Step]]]:
+def _read(storage: base.Storage, ids: Sequence[int]) -> Iterator[tuple[int, Job | None, Sequence[Step]]]:
     for start in range(0, len(ids), BATCH):
         batch = ids[start : start + BATCH]
         jobs = {job.id: job for job in storage.list_jobs(JobFilter(ids=batch), limit=len(batch))}
@@ -144,7 +139,9 @@ def _read(storage: Storage, ids: Sequence[int]) -> Iterator[tuple[int, Job | Non
         yield from ((job_id, jobs.get(job_id), histories[job_id]) for job_id in batch)
 
 
-def _iter_children(storage: Storage, parent_id: int, spawns: Sequence[Spawn]) -> Iterator[tuple[int, bool]]:
+def _iter_children(
+    storage: base.Storage, parent_id: int, spawns: Sequence[Spawn]
+) -> Iterator[tuple[int, bool]]:
     """Yield the ID of each child job of these spawns, and whether it is covered."""
     yield from ((job_id, spawn.is_covered) for spawn in spawns for job_id in spawn.ids or ())
     unrecorded = {spawn_key_prefix(parent_id, one.name): one.is_covered for one in spawns if one.ids is None}
@@ -154,14 +151,14 @@ def _iter_children(storage: Storage, parent_id: int, spawns: Sequence[Spawn]) ->
             yield child.id, unrecorded[prefix]
 
 
-def _iter_later_links(storage: Storage, parent_id: int, first_ids: Container[int]) -> Iterator[Job]:
+def _iter_later_links(storage: base.Storage, parent_id: int, first_ids: Container[int]) -> Iterator[Job]:
     """Yield the continuations of some child jobs, which no spawn lists."""
     for job in storage.children(parent_id):
         if get_first_id(job) != job.id and get_first_id(job) in first_ids:
             yield job
 
 
-def _list_kept(storage: Storage, job: Job, steps: Sequence[Step]) -> list[int]:
+def _list_kept(storage: base.Storage, job: Job, steps: Sequence[Step]) -> list[int]:
     """Return the child jobs of those of a job's forks, and of its original, that have not been aborted."""
     ids = [int(step.name.removeprefix(FORKED)) for step in steps if step.name.startswith(FORKED)]
     ids += filter(None, [find_original_id(job.meta)])

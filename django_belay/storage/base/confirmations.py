@@ -3,12 +3,9 @@
 A job that could pay twice needs ``confirm`` (see ``records.old_keys``), and an overdue job needs ``deadline``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import batched
-from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Retry, Unfreeze
 from django_belay.contract.job import Job, Step
@@ -21,6 +18,7 @@ from django_belay.records.reserved import SPAWN
 from django_belay.records.resumption import find_frozen_refusal
 from django_belay.records.retry_reasons import OVERDUE_REASON, SUPERSEDED_REASON, describe_unconfirmed
 from django_belay.records.succession import is_superseded
+from django_belay.storage import base
 from django_belay.storage.base import Controlled, JobFilter
 from django_belay.storage.base.reads import BATCH, read_jobs
 from django_belay.storage.base.retries import (
@@ -29,12 +27,9 @@ from django_belay.storage.base.retries import (
     list_cancelled_with,
 )
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
-
 
 def reject_unconfirmed(
-    storage: Storage, action: Retry | Unfreeze, job_ids: Sequence[int], now: datetime
+    storage: base.Storage, action: Retry | Unfreeze, job_ids: Sequence[int], now: datetime
 ) -> Iterator[Controlled]:
     """Yield a result for each job that the action would resume if it had ``confirm`` or ``deadline``. This only reads.
 
@@ -63,7 +58,7 @@ def reject_unconfirmed(
                 yield Controlled(job_id=job.id, state=job.state, reason=describe_unconfirmed(job.id, calls))
 
 
-def _stays_overdue(storage: Storage, action: Retry | Unfreeze, job: Job, now: datetime) -> bool:
+def _stays_overdue(storage: base.Storage, action: Retry | Unfreeze, job: Job, now: datetime) -> bool:
     """Return whether the action would resume a job only for its deadline to cancel it."""
     meta = renew_deadline(job.meta, job.kind, action.deadline, now)
     if not (_resumes(action, job) and is_overdue(meta, now)):
@@ -92,7 +87,9 @@ def _resumes_children(action: Retry | Unfreeze, job: Job) -> bool:
     return unfreezing.has_accident(job) or unfreezing.has_mismatch(job)
 
 
-def _has_other_refusal(storage: Storage, action: Retry | Unfreeze, job: Job, outline: Sequence[Step]) -> bool:
+def _has_other_refusal(
+    storage: base.Storage, action: Retry | Unfreeze, job: Job, outline: Sequence[Step]
+) -> bool:
     """Return whether the job would be refused in any case, so that asking for a parameter would mislead."""
     if isinstance(action, Unfreeze):
         return False
@@ -101,7 +98,7 @@ def _has_other_refusal(storage: Storage, action: Retry | Unfreeze, job: Job, out
     return job.state == "paused" and find_frozen_refusal(job, storage.get_steps(job.id)) is not None
 
 
-def _read_old(storage: Storage, jobs: Sequence[Job], now: datetime) -> list[tuple[Job, list[Step]]]:
+def _read_old(storage: base.Storage, jobs: Sequence[Job], now: datetime) -> list[tuple[Job, list[Step]]]:
     """Return the jobs that are old enough to have an old key, with their histories."""
     old = [
         job
@@ -112,7 +109,7 @@ def _read_old(storage: Storage, jobs: Sequence[Job], now: datetime) -> list[tupl
     return [(job, histories.get(job.id, [])) for job in old]
 
 
-def _iter_cancelled_calls(storage: Storage, job: Job, now: datetime) -> Iterator[tuple[int, str]]:
+def _iter_cancelled_calls(storage: base.Storage, job: Job, now: datetime) -> Iterator[tuple[int, str]]:
     """Yield the old calls of the descendants that were cancelled with a job."""
     ids = [job.id]
     while ids := list_cancelled_with(storage, ids):
@@ -122,7 +119,7 @@ def _iter_cancelled_calls(storage: Storage, job: Job, now: datetime) -> Iterator
 
 
 def _iter_child_calls(
-    storage: Storage, parent: Job, steps: Sequence[Step], now: datetime
+    storage: base.Storage, parent: Job, steps: Sequence[Step], now: datetime
 ) -> Iterator[tuple[int, str]]:
     """Yield the old calls of a job's failed descendants, except those whose failure their parent has acted on."""
     if not any(step.name.startswith(SPAWN) for step in steps):

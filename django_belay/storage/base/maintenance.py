@@ -1,19 +1,15 @@
 """The sweeper's operations: prune old data and repair missed wake-ups (§8.4, §8.7)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from django_belay.contract.job import Signal
 from django_belay.contract.state import State
 from django_belay.records.retention import RetentionPolicy
+from django_belay.storage import base
 from django_belay.storage.base.declarations import local, read, write
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 
 class MaintenanceStorage(Protocol):
@@ -97,7 +93,7 @@ class MaintenanceStorage(Protocol):
 class SharedSweeps(Protocol):
     """A backend that has to search for missed wake-ups, and divides the search between sweeps and sweepers."""
 
-    def share_sweep(self, *, now: datetime) -> AbstractContextManager[Storage | None]:
+    def share_sweep(self, *, now: datetime) -> AbstractContextManager[base.Storage | None]:
         """Yield a view for one sweep, or ``None`` if another sweeper has swept since this one's previous call.
 
         The view's ``resettle_*()`` and ``find_needing_cleanup()`` methods examine recent changes and a fixed number

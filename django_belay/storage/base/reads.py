@@ -1,17 +1,13 @@
 """Read any number of rows or histories from a storage, a batch at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import batched
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from django_belay.contract.job import Job, Step
+from django_belay.storage import base
 from django_belay.storage.base import JobFilter
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 #: The number of jobs in one read.
 BATCH: Final = 500
@@ -27,7 +23,7 @@ def split_filter(jobs: JobFilter) -> Iterator[JobFilter]:
         yield replace(jobs, ids=list(batch))
 
 
-def iter_jobs(storage: Storage, jobs: JobFilter) -> Iterator[Job]:
+def iter_jobs(storage: base.Storage, jobs: JobFilter) -> Iterator[Job]:
     """Yield the matching rows, newest first."""
     for part in split_filter(jobs):
         while page := storage.list_jobs(part, limit=BATCH):
@@ -37,7 +33,7 @@ def iter_jobs(storage: Storage, jobs: JobFilter) -> Iterator[Job]:
             part = replace(part, before_id=page[-1].id)
 
 
-def read_jobs(storage: Storage, ids: Iterable[int]) -> list[Job]:
+def read_jobs(storage: base.Storage, ids: Iterable[int]) -> list[Job]:
     """Return the rows that have these IDs, oldest first."""
     jobs: list[Job] = []
     for batch in batched(ids, BATCH, strict=False):
@@ -45,7 +41,7 @@ def read_jobs(storage: Storage, ids: Iterable[int]) -> list[Job]:
     return sorted(jobs, key=lambda job: job.id)
 
 
-def read_outlines(storage: Storage, ids: Iterable[int]) -> Iterator[tuple[int, list[Step]]]:
+def read_outlines(storage: base.Storage, ids: Iterable[int]) -> Iterator[tuple[int, list[Step]]]:
     """Yield each ID with the outline of that row's history."""
     for batch in batched(ids, BATCH, strict=False):
         yield from storage.get_outlines(list(batch)).items()

@@ -1,9 +1,6 @@
 """Run the failed call of a job that its exception handler has stopped. Only a retry by the job's ID does this."""
 
-from __future__ import annotations
-
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry, Unfreeze
@@ -13,13 +10,11 @@ from django_belay.records.cleanup import UNDONE
 from django_belay.records.erasure import ERASED
 from django_belay.records.handled_error import build_rerun
 from django_belay.records.resumption import find_frozen_refusal, find_handler_refusal
+from django_belay.storage import base
 from django_belay.storage.base import Controlled, NewStep
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
-
-def reject_failed(storage: Storage, job_id: int, action: Retry) -> Controlled | None:
+def reject_failed(storage: base.Storage, job_id: int, action: Retry) -> Controlled | None:
     """Return a result that rejects the retry of a failed job. Otherwise the backend renames its marker."""
     if storage.find_step(job_id, UNDONE) is None:
         return None
@@ -33,7 +28,7 @@ def reject_failed(storage: Storage, job_id: int, action: Retry) -> Controlled | 
     return Controlled(job_id=job_id, state=job.state, reason=reason) if reason else None
 
 
-def rerun_frozen(storage: Storage, action: Retry, refused: Controlled, now: datetime) -> Controlled:
+def rerun_frozen(storage: base.Storage, action: Retry, refused: Controlled, now: datetime) -> Controlled:
     """Continue a frozen job if a handler has stopped it. Otherwise return the result that has refused its retry."""
     try:
         job = storage.get_job(refused.job_id)

@@ -1,12 +1,9 @@
 """Tell what a retry would do to a job, without writing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, Step
@@ -18,15 +15,13 @@ from django_belay.records.reserved import CHILD_FAILURES, FAILED, RETRYING_SCOPE
 from django_belay.records.resumption import find_handler_refusal, find_refusal
 from django_belay.records.step_history import read_value
 from django_belay.records.wait_record import parse_utc_timestamp
+from django_belay.storage import base
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.child_work import iter_descendants
 from django_belay.storage.base.reads import BATCH, read_jobs, read_outlines
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
-
-def find_retry_refusal(storage: Storage, action: Retry, job: Job, outline: Sequence[Step]) -> str | None:
+def find_retry_refusal(storage: base.Storage, action: Retry, job: Job, outline: Sequence[Step]) -> str | None:
     """Return why the history of a failed or cancelled job prevents its retry."""
 
     def get_state(key: str) -> str | None:
@@ -44,7 +39,9 @@ def find_retry_refusal(storage: Storage, action: Retry, job: Job, outline: Seque
     )
 
 
-def iter_aborted_children(storage: Storage, parent_id: int, outline: Sequence[Step]) -> Iterator[list[Job]]:
+def iter_aborted_children(
+    storage: base.Storage, parent_id: int, outline: Sequence[Step]
+) -> Iterator[list[Job]]:
     """Yield pages of a job's failed and cancelled children, except those whose failure it has acted on."""
     records = (read_value(step) for step in outline if step.name.startswith(CHILD_FAILURES))
     handled = {one["job_id"] for record in records if isinstance(record, list) for one in record}
@@ -55,7 +52,7 @@ def iter_aborted_children(storage: Storage, parent_id: int, outline: Sequence[St
         yield [job for job in page if job.id > parent_id and get_first_id(job) not in handled]
 
 
-def list_cancelled_with(storage: Storage, job_ids: Sequence[int]) -> list[int]:
+def list_cancelled_with(storage: base.Storage, job_ids: Sequence[int]) -> list[int]:
     """Return the nearest descendants that were cancelled with these jobs, which a retry resumes.
 
     Each of them, when it is retried, resumes its own. A tree's cancellation also reaches below finished jobs.
@@ -77,12 +74,12 @@ def list_cancelled_with(storage: Storage, job_ids: Sequence[int]) -> list[int]:
     return sorted(found)
 
 
-def _iter_nearest(storage: Storage, job: Job) -> Iterator[int]:
+def _iter_nearest(storage: base.Storage, job: Job) -> Iterator[int]:
     below = iter_descendants(storage, [job], only_below=lambda child: child.state in ("succeeded", "failed"))
     return (child.id for child in below if is_cancelled_with_parent(child))
 
 
-def list_retrying(storage: Storage, jobs: Sequence[Job], now: datetime) -> list[int]:
+def list_retrying(storage: base.Storage, jobs: Sequence[Job], now: datetime) -> list[int]:
     """Return the IDs of the jobs that back off after an error, which a retry makes due.
 
     Keep this in sync with ``models.retrying_condition()``.
@@ -112,7 +109,7 @@ def _retries_attempt(job: Job, steps: Sequence[Step]) -> bool:
     return False
 
 
-def _retries_step(storage: Storage, job: Job, steps: Sequence[Step]) -> bool:
+def _retries_step(storage: base.Storage, job: Job, steps: Sequence[Step]) -> bool:
     marker = storage.find_signal([RETRYING_SCOPE], str(job.id))
     if marker is None or marker.payload.get("job_attempt") != job.attempt:
         return False

@@ -1,22 +1,17 @@
 """Find the jobs that rescheduling cannot make continue sooner, because they would sleep or wait again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.records.reserved import RETRYING_SCOPE, SLEEP
 from django_belay.records.wait_record import is_same_time, parse_utc_timestamp
+from django_belay.storage import base
 from django_belay.storage.base import Controlled, JobFilter
 
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
-
-def reject_sleeping(storage: Storage, job_ids: Sequence[int], at: datetime) -> Iterator[Controlled]:
+def reject_sleeping(storage: base.Storage, job_ids: Sequence[int], at: datetime) -> Iterator[Controlled]:
     """Yield a result for each job that is parked until the end of a sleep, if that is later than ``at``.
 
     Also yield one for each job that waits for child jobs, because that wait has no timeout.

@@ -4,13 +4,11 @@ The journal's outbox stores writes, and the journal stores their results. See ``
 change one. The journal owner applies each write in one transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 
 from django_belay.contract.actions import (
     Action,
@@ -42,15 +40,13 @@ from django_belay.records.reserved import (
 )
 from django_belay.records.retry_reasons import CANCELLED_AGAIN
 from django_belay.records.shared_budget import shares_budget
+from django_belay.storage import base
 from django_belay.storage.base import Controlled, Inserted, JobFilter, NewStep, reruns
 from django_belay.storage.base.confirmations import reject_unconfirmed
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 from django_belay.storage.base.missed_undos import list_missed_undos
 from django_belay.storage.base.retries import list_cancelled_with, list_retrying
 from django_belay.storage.base.sleeps import reject_sleeping
-
-if TYPE_CHECKING:
-    from django_belay.storage.base import Storage
 
 _get_key = attrgetter("unique_key")
 
@@ -61,7 +57,7 @@ class BaseWrite[T]:
     #: Whether PostgreSQL makes it inside the caller's transaction by default, rather than after the commit.
     joins: ClassVar[bool] = True
 
-    def run(self, storage: Storage, now: datetime) -> T:
+    def run(self, storage: base.Storage, now: datetime) -> T:
         raise NotImplementedError
 
     def may_start(self, address: int | str) -> bool:
@@ -134,7 +130,7 @@ class Control(BaseWrite[list[Controlled]]):
     def __str__(self) -> str:
         return f"{self.action.verb} job {self.target}"
 
-    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+    def run(self, storage: base.Storage, now: datetime) -> list[Controlled]:
         results = control(storage, self.action, [self.target], now)
         if results[0].state is None:
             raise JobNotFound(self.target)
@@ -156,7 +152,7 @@ class CancelWorkflow(BaseWrite[list[Controlled]]):
     def __str__(self) -> str:
         return f"cancelling workflow {self.workflow_id!r}"
 
-    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+    def run(self, storage: base.Storage, now: datetime) -> list[Controlled]:
         rows = list_members(storage, self.workflow_id)
         rows = [row for row in rows if row.state in Cancel.states and row.wf_name not in self.keep]
         # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
@@ -176,7 +172,7 @@ class RetryWorkflow(BaseWrite[list[Controlled]]):
     def __str__(self) -> str:
         return f"retrying workflow {self.workflow_id!r}"
 
-    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+    def run(self, storage: base.Storage, now: datetime) -> list[Controlled]:
         rows = list_members(storage, self.workflow_id)
         states = Retry.states if self.cancelled else {"failed"}
         selected = {row.id: row.state for row in rows if row.state in states or is_doomed(row)}
@@ -203,10 +199,10 @@ class PutSignal(BaseWrite[list[int]]):
     def __str__(self) -> str:
         return f"sending signal {self.name!r}"
 
-    def run(self, storage: Storage, now: datetime) -> list[int]:
+    def run(self, storage: base.Storage, now: datetime) -> list[int]:
         return self.store(storage, storage.put_signal, now)[1]
 
-    def store[T](self, storage: Storage, operation: Callable[..., T], now: datetime) -> tuple[str, T]:
+    def store[T](self, storage: base.Storage, operation: Callable[..., T], now: datetime) -> tuple[str, T]:
         """Store the signal with ``operation``, and return its scope and the operation's result."""
         if isinstance(self.target, str):
             return self.target, operation(self.target, self.name, self.payload, to_job=False, now=now)
@@ -227,7 +223,7 @@ class ClearSignal(BaseWrite[bool]):
     def __str__(self) -> str:
         return f"clearing signal {self.name!r}"
 
-    def run(self, storage: Storage, now: datetime) -> bool:
+    def run(self, storage: base.Storage, now: datetime) -> bool:
         if self.target == DIVERGED_SCOPE:  # This ends all of a kind's "diverged" problems.
             signals = [(MISSED_UNDOS_SCOPE, name) for name in list_missed_undos(storage, self.name)]
             cleared = [storage.clear_signal(*signal) for signal in (*signals, (DIVERGED_SCOPE, self.name))]
@@ -264,7 +260,7 @@ class Send(BaseWrite[Sent]):
     def __str__(self) -> str:
         return "sending a message"
 
-    def run(self, storage: Storage, now: datetime, *, wake: bool = True) -> Sent:
+    def run(self, storage: base.Storage, now: datetime, *, wake: bool = True) -> Sent:
         inbox, is_finished = self.find_inbox(storage)
         if is_finished:
             return Sent(inbox, self.message_id, None)
@@ -273,7 +269,7 @@ class Send(BaseWrite[Sent]):
         )
         return Sent(inbox, self.message_id, inserted)
 
-    def find_inbox(self, storage: Storage, *, was_sent: bool = False) -> tuple[Inbox, bool]:
+    def find_inbox(self, storage: base.Storage, *, was_sent: bool = False) -> tuple[Inbox, bool]:
         """Return the inbox and whether its job has finished. Raise ``NoRecipient`` if the message is too late."""
         if self.start is not None:
             return Inbox(str(self.target)), False
@@ -301,7 +297,7 @@ class Answer(BaseWrite[None]):
     def __str__(self) -> str:
         return f"answering {self.call!r} of job {self.job_id}"
 
-    def run(self, storage: Storage, now: datetime) -> None:
+    def run(self, storage: base.Storage, now: datetime) -> None:
         stored = storage.put_step(self.job_id, NewStep(name=ANSWER + self.call, value=self.value), now=now)
         if stored.value != self.value:
             outcome = describe_answer(stored.value)
@@ -319,7 +315,7 @@ class RecordStep(BaseWrite[None]):
     def __str__(self) -> str:
         return f"recording step {self.step.name!r} of job {self.job_id}"
 
-    def run(self, storage: Storage, now: datetime) -> None:
+    def run(self, storage: base.Storage, now: datetime) -> None:
         storage.put_step(self.job_id, self.step, ancestor_ids=self.ancestor_ids, now=now)
 
 
@@ -332,7 +328,7 @@ class PutCap(BaseWrite[None]):
     def __str__(self) -> str:
         return f"changing cap {self.key.name!r}"
 
-    def run(self, storage: Storage, now: datetime) -> None:
+    def run(self, storage: base.Storage, now: datetime) -> None:
         storage.put_cap(self.key, usd_micros=self.usd_micros, tokens=self.tokens, now=now)
 
 
@@ -344,7 +340,7 @@ class EraseUsage(BaseWrite[None]):
     def __str__(self) -> str:
         return f"erasing usage of cap {self.key.name!r}"
 
-    def run(self, storage: Storage, now: datetime) -> None:
+    def run(self, storage: base.Storage, now: datetime) -> None:
         storage.erase_cap_usage(self.key, now=now)
 
 
@@ -376,7 +372,7 @@ class Entry:
         return f"{self.sender}/{self.request}"
 
 
-def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
+def control(storage: base.Storage, action: Action, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
     """Apply a validated action to the last link of each job. The results have the IDs of those links."""
     if isinstance(action, Retry) and action.has_budget:  # It can change a row that it does not retry.
         last = resolve_ids(storage, job_ids)
@@ -395,7 +391,7 @@ def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datet
 
 
 def _control_rows(
-    storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
+    storage: base.Storage, action: Action, job_ids: Sequence[int], now: datetime
 ) -> list[Controlled]:
     if isinstance(action, Erase):
         from django_belay.storage.base.erasure import erase  # A process that only enqueues doesn't need it.
@@ -415,7 +411,7 @@ def _control_rows(
 
 
 def find_rejections(
-    storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
+    storage: base.Storage, action: Action, job_ids: Sequence[int], now: datetime
 ) -> Iterator[Controlled]:
     """Yield the results for the jobs that are refused before the backend sees them. This changes nothing."""
     if isinstance(action, Reschedule):
@@ -426,7 +422,7 @@ def find_rejections(
         yield from _reject_retries(storage, action, job_ids)
 
 
-def _complete_retry(storage: Storage, action: Retry, result: Controlled, now: datetime) -> Controlled:
+def _complete_retry(storage: base.Storage, action: Retry, result: Controlled, now: datetime) -> Controlled:
     if result.code == "undone":  # The backends give one reason for handlers and cleanups.
         rejection = reruns.reject_failed(storage, result.job_id, action)
         return result if rejection is None else rejection
@@ -438,7 +434,7 @@ def _complete_retry(storage: Storage, action: Retry, result: Controlled, now: da
 
 
 def _resume_descendants(
-    storage: Storage, action: Retry, results: Sequence[Controlled], now: datetime
+    storage: base.Storage, action: Retry, results: Sequence[Controlled], now: datetime
 ) -> None:
     """Retry the jobs that were cancelled with these. One that has begun to undo its work stays cancelled."""
     retried = [result.job_id for result in results if result.done and result.state in ("ready", "held")]
@@ -448,7 +444,7 @@ def _resume_descendants(
 
 
 def _end_backoffs(
-    storage: Storage, action: Retry, results: Sequence[Controlled], now: datetime
+    storage: base.Storage, action: Retry, results: Sequence[Controlled], now: datetime
 ) -> list[Controlled]:
     """Make the jobs due that a retry has refused because they already wait for one."""
     ready = [result.job_id for result in results if result.code == "wrong_state" and result.state == "ready"]
@@ -458,7 +454,7 @@ def _end_backoffs(
     return storage.control(reschedule, ids, now=now) if ids else []
 
 
-def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> Iterator[Controlled]:
+def _reject_retries(storage: base.Storage, action: Retry, job_ids: Sequence[int]) -> Iterator[Controlled]:
     for pk in job_ids:
         rejection = _reject_unshared(storage, pk) if action.include_children else None
         if rejection is None and action.force:
@@ -467,7 +463,7 @@ def _reject_retries(storage: Storage, action: Retry, job_ids: Sequence[int]) -> 
             yield rejection
 
 
-def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:
+def _reject_unshared(storage: base.Storage, job_id: int) -> Controlled | None:
     """Return a result that rejects extending a job's budget to children that it does not track."""
     try:
         job = storage.get_job(job_id)
@@ -479,7 +475,7 @@ def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:
     return Controlled(job_id=job_id, state=job.state, reason="enqueued without include_children")
 
 
-def list_members(storage: Storage, workflow_id: str) -> list[Job]:
+def list_members(storage: base.Storage, workflow_id: str) -> list[Job]:
     if not (rows := storage.workflow_jobs(workflow_id)):
         raise WorkflowNotFound(workflow_id)
     return rows
