@@ -32,7 +32,6 @@ from django_belay.checks._callbacks import (
 )
 from django_belay.checks._decorators import check_decorators
 from django_belay.conf import _default_journal, exception_paths, tenants
-from django_belay.conf.removed import list_ignored
 from django_belay.contract.admission import Limits
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
@@ -56,15 +55,10 @@ _UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'fa
 @checks.register("belay")
 def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Check the settings and the jobs. Read the storage backend only if ``databases`` are given."""
-    raw = getattr(settings, "BELAY", {})
-    config, problems = conf.read(raw)
+    config, problems = conf.read(getattr(settings, "BELAY", {}))
     messages: list[checks.CheckMessage] = [
         checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
         for problem in problems
-    ]
-    messages += [
-        checks.Warning(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
-        for problem in list_ignored(raw)
     ]
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)

@@ -33,7 +33,6 @@ from django_belay.conf._celery import (
 )
 from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.conf.exception_paths import import_exception
-from django_belay.conf.removed import REMOVED, reject_removed
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits
 from django_belay.contract.notification import PokePolicy
@@ -270,8 +269,6 @@ def import_callable(key: str, path: str) -> Any:
 def read(raw: object) -> tuple[Settings, list[Problem]]:
     """Parse a ``BELAY`` value. Return the settings and a list of all problems found."""
     root = Section.root(raw)
-    reject_removed(root)
-    root.values = {key: value for key, value in root.values.items() if key not in REMOVED}
     root.reject_unknown_keys(KEYS)
     storage = root.section("STORAGE")
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
