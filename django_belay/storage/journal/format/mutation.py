@@ -24,11 +24,9 @@ from .event_v1 import (
     MAX_OUTCOME,
     SUCCESS,
     Available,
-    Cancelled,
     Finished,
     Inserted,
     JobEvent,
-    Retried,
     Started,
     check_event,
     event_from_fields,
@@ -58,11 +56,6 @@ _RETRYING: Final = Template(
     _DIAGNOSED, _VERSION, _TO_TOKEN, text("next_attempt") + b"\x04",
     text("next_due_at") + b"\x04", text("outcome") + b"\x04",
 )  # fmt: skip
-_CANCELLED: Final = Template(map_header(1) + text("execution_token") + b"\x04")
-_CANCELLED_WAITING: Final = map_header(1) + text("execution_token") + b"\x00"
-_RETRIED: Final = Template(
-    map_header(3) + text("availability_order") + b"\x04", text("mode") + b"\x04", text("new_due_at") + b"\x04"
-)
 _ORDER: Final = Template(
     map_header(3) + text("availability_order") + b"\x04", text("definition"), ends_with_number=False
 )
@@ -171,15 +164,6 @@ def _match(payload: bytes) -> JobEvent | None:
                 job_id=job_id, expected_revision=expected, at=at,
                 due_at=numbers[1], availability_order=numbers[0],
             )  # fmt: skip
-    elif kind == 5:
-        return _match_cancelled(payload, job_id, expected, at)
-    elif kind == 6 and len(payload) == PREFIX_BYTES + _RETRIED.size:
-        numbers = _RETRIED.match(payload, PREFIX_BYTES)
-        if numbers and numbers[0] and numbers[1] <= 1 and numbers[2] == at:
-            return Retried(
-                job_id=job_id, expected_revision=expected, at=at,
-                mode=numbers[1], new_due_at=at, availability_order=numbers[0],
-            )  # fmt: skip
     return None
 
 
@@ -201,17 +185,6 @@ def _match_finished(payload: bytes, job_id: bytes, expected: int, at: int) -> Jo
             )  # fmt: skip
             check_event(event)
             return event
-    return None
-
-
-def _match_cancelled(payload: bytes, job_id: bytes, expected: int, at: int) -> JobEvent | None:
-    size = len(payload) - PREFIX_BYTES
-    if size == len(_CANCELLED_WAITING) and payload.endswith(_CANCELLED_WAITING):
-        return Cancelled(job_id=job_id, expected_revision=expected, at=at, execution_token=None)
-    if size == _CANCELLED.size:
-        numbers = _CANCELLED.match(payload, PREFIX_BYTES)
-        if numbers and numbers[0]:
-            return Cancelled(job_id=job_id, expected_revision=expected, at=at, execution_token=numbers[0])
     return None
 
 
