@@ -1,6 +1,5 @@
 """Assertions about enqueued jobs."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields
 from typing import Any
@@ -11,7 +10,7 @@ from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.handles import JobHandle
-from django_belay.inputs.signatures import read_signature
+from django_belay.inputs.signatures import read_defaults, read_signature
 from django_belay.records.arguments import read_arguments
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter
@@ -143,7 +142,7 @@ def _arguments(row: Job) -> dict[str, Any]:
         arguments = task.decode(value) if definition.extension else arguments
         return _task_arguments(task.func, task.takes_context, arguments)
     defaults = (
-        _defaults(definition.function)
+        read_defaults(definition.function)
         if definition.item_type is None
         else _item_defaults(definition.item_type)
     )
@@ -162,11 +161,6 @@ def _task_arguments(
         return dict(arguments.get("kwargs", {}))
     bound.apply_defaults()
     return dict(bound.arguments)
-
-
-def _defaults(function: Callable[..., Any]) -> dict[str, Any]:
-    parameters = read_signature(function).parameters.values()
-    return {param.name: param.default for param in parameters if param.default is not inspect.Parameter.empty}
 
 
 def _item_defaults(item_type: Any) -> dict[str, Any]:

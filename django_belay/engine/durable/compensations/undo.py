@@ -11,7 +11,7 @@ from django_belay.engine.caller.step_definition import RESULT, StepDefinition
 from django_belay.engine.durable.compensations import compensations, stored_arguments
 from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.exceptions import ConfigurationError
-from django_belay.inputs.signatures import read_signature
+from django_belay.inputs.signatures import read_defaults, read_signature
 from django_belay.records.call_keys import KEY_FIELD, KeyRecord, read_key_record
 from django_belay.records.compensations import (
     SAME_KEY,
@@ -50,7 +50,7 @@ def declare(
         )
     name = known_steps.require_name(undo, f"Step {definition.name!r}")
     parameters = read_signature(undo).parameters
-    values = {**_get_defaults(definition), **arguments}
+    values = {**read_defaults(definition.function), **arguments}
     wanted = {key: value for key, value in values.items() if key in parameters}
     input, data = stored_arguments.encode(job_run.services, undo, (), wanted, path=name, omit=[RESULT])
     call = name_undo(header.call, name)
@@ -126,11 +126,6 @@ def _get_policy(definition: StepDefinition) -> Unfinished:
     return Unfinished.UNDO if definition.undo_unfinished else Unfinished.REPORT
 
 
-def _get_defaults(definition: StepDefinition) -> dict[str, Any]:
-    parameters = read_signature(definition.function).parameters.values()
-    return {one.name: one.default for one in parameters if one.default is not one.empty}
-
-
 def note_call(
     job_run: DurableRun, definition: StepDefinition, header: Header, arguments: Mapping[str, Any]
 ) -> None:
@@ -144,7 +139,7 @@ def _select_compared(definition: StepDefinition, arguments: Mapping[str, Any]) -
     """Add the defaults, and omit the arguments in ``ignore_args`` unless the undo receives them."""
     assert definition.undo is not None
     ignored = definition.ignored - read_signature(definition.undo).parameters.keys()
-    values = {**_get_defaults(definition), **arguments}
+    values = {**read_defaults(definition.function), **arguments}
     return {name: value for name, value in values.items() if name not in ignored}
 
 
