@@ -95,9 +95,8 @@ def deliver(
     command.write(text, {"woken": woken})
 
 
-def _parse_signal_name(argument: str | list[str], exists: Callable[[str], bool]) -> str:
+def _parse_signal_name(text: str, exists: Callable[[str], bool]) -> str:
     """Return the name without surrounding whitespace, unless a signal has exactly this name."""
-    text = "--" if argument == [] else str(argument)  # Older versions of argparse drop a second "--".
     return text if text != clean(text) and exists(text) else arguments.parse("name", parse_name, text)
 
 
