@@ -21,6 +21,7 @@ def test_upgrading(guide, project):
         operators = Group.objects.get(name="belay operators")
         operators.permissions.add(Permission.objects.get(codename="view_user"))
     """)
+    guide.run_next()  # belay_replay
     [(index,)] = project.sql(
         "SELECT min(indexname) FROM pg_indexes WHERE tablename = 'belay_jobs' AND indexname LIKE 'belay_x_%'"
     )
