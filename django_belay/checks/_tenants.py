@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator
 
-from django.apps import apps
 from django.conf import settings
 from django.core import checks
 from django.db import DatabaseError, connections, router
@@ -43,8 +42,7 @@ def _find_tenants_with_tables(alias: str) -> list[str]:
         with connections[alias].cursor() as cursor:
             cursor.execute("SELECT schemaname::text FROM pg_catalog.pg_tables WHERE tablename = 'belay_jobs'")
             schemas = {schema for (schema,) in cursor.fetchall()} - {tenants.get_public_schema()}
-        model = apps.get_model(getattr(settings, "TENANT_MODEL"))  # noqa: B009 - unknown to the type checker
-        rows = model._base_manager.using(alias).filter(schema_name__in=schemas)
+        rows = tenants.get_model()._base_manager.using(alias).filter(schema_name__in=schemas)
         return sorted(rows.values_list("schema_name", flat=True))
     except DatabaseError:  # "migrate" runs the checks before it creates the table of tenants.
         return []

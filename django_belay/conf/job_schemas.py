@@ -14,13 +14,12 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.apps import apps
-from django.conf import settings
 from django.db import connections
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.conf.tenants import (
     get_alias,
+    get_model,
     get_public_schema,
     get_tenant_schema,
     use_schema,
@@ -124,8 +123,7 @@ def _enter(schema: str | None) -> Iterator[None]:
 
 def _load_tenant(schema: str) -> Any:
     """Return a schema's tenant. PostgreSQL would silently use the public tables in place of a missing schema."""
-    model = apps.get_model(getattr(settings, "TENANT_MODEL"))  # noqa: B009 - unknown to the type checker
-    tenant = model._default_manager.using(get_alias()).filter(schema_name=schema).first()
+    tenant = get_model()._default_manager.using(get_alias()).filter(schema_name=schema).first()
     with connections[get_alias()].cursor() as cursor:
         cursor.execute("SELECT 1 FROM pg_namespace WHERE nspname = %s", [schema])
         if tenant is None or cursor.fetchone() is None:

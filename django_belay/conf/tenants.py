@@ -35,6 +35,10 @@ def get_public_schema() -> str:
     return getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
 
 
+def get_model() -> Any:
+    return apps.get_model(getattr(settings, "TENANT_MODEL"))  # noqa: B009 - unknown to the type checker
+
+
 def get_tenant_schema(holder: BaseDatabaseWrapper | object) -> str | None:
     """Return the schema of a connection or a tenant, or ``None`` if it is public or there are no tenants."""
     schema = getattr(holder, "schema_name", None)

@@ -114,6 +114,9 @@ def test_admin_raises_the_cap_of_one_schema(project):
             assert client.post(url + north, {"amount": "3"}).status_code == 302
             assert read() == {"north": "3", "south": "4"}
             assert "required" in strip_tags(client.post(url, {"key": "7", "amount": "9"}).text)
+            assert "valid choice" in client.post(url, {"key": "7", "schema": "suoth", "amount": "9"}).text
+            assert client.post(url, {"key": "7", "schema": "public", "amount": "9"}).status_code == 302
+            assert read() == {"north": "3", "south": "4"}
             with schema_context("north"):
                 assert client.get(url).status_code == 403
     """)

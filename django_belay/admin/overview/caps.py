@@ -41,11 +41,17 @@ if TYPE_CHECKING:
 MAX_ROWS: Final = 100
 
 
+def _list_schemas() -> list[tuple[str, str]]:
+    rows = tenants.get_model()._default_manager.using(tenants.get_alias())
+    names = rows.values_list("schema_name", flat=True)
+    return [(name, name) for name in sorted({"", tenants.get_public_schema(), *names})]
+
+
 class AmountForm(forms.Form):
     """A form for the amount of a listed key, or of one that the user enters."""
 
     key = forms.CharField(label=_("Key"))
-    schema = forms.CharField(label=_("Schema"))
+    schema = forms.ChoiceField(label=_("Schema"), choices=_list_schemas)
     amount = ParsedField(
         partial(parse_integer, minimum=0),
         label=_("Amount"),
