@@ -25,10 +25,11 @@ from typing import TYPE_CHECKING, Final
 from django_belay.contract.actions import Cancel
 from django_belay.contract.error_entry import list_entries
 from django_belay.contract.job import JSON, Job, Step
-from django_belay.contract.names import is_reserved, job_scope, spawn_key_prefix
+from django_belay.contract.names import job_scope, spawn_key_prefix
 from django_belay.contract.outcome import Awaiting
 from django_belay.records.deadlines import DEADLINE, get_deadline, get_deadline_ms
-from django_belay.records.reserved import FAILED, GAVE_UP_SCOPE, LAST_RUN, OVERDUE_SCOPE, RETRY, SLEEP
+from django_belay.records.reserved import FAILED, GAVE_UP_SCOPE, LAST_RUN, OVERDUE_SCOPE, RETRY
+from django_belay.records.step_history import has_progressed
 from django_belay.records.wait_record import decode_wait_list, encode_wait_list, parse_utc_timestamp
 from django_belay.storage.base.reads import read_outlines
 
@@ -108,8 +109,7 @@ def _was_retrying(job: Job, steps: Sequence[Step]) -> bool:
     failed_at = parse_utc_timestamp(error.get("at"))
     if failed_at is None or error.get("expected") is True or job.await_name is not None:
         return False
-    progress = (one.inserted_at for one in steps if one.name.startswith(SLEEP) or not is_reserved(one.name))
-    return not any(at and at > failed_at for at in progress)
+    return not has_progressed(steps, since=failed_at)
 
 
 def _is_last_run(job: Job, stored: dict[str, JSON]) -> bool:

@@ -106,7 +106,7 @@ def is_cancelled_with_parent(job: Ended) -> bool:
     return False
 
 
-def describe_obstacles(jobs: Sequence[Job], *, may_be_replaced: bool) -> list[Report]:
+def report_stuck_jobs(jobs: Sequence[Job], *, may_be_replaced: bool) -> list[Report]:
     """Say which frozen jobs and failed cleanup jobs keep a job's compensations from starting."""
     texts = []
     if frozen := [f"{job.id} ({job.kind})" for job in jobs if job.state == "paused"]:

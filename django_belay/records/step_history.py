@@ -8,7 +8,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from django_belay.contract import envelope
@@ -22,6 +22,9 @@ from django_belay.records.reserved import (
     HEADER_MARKER,
     NESTED,
     RETRY,
+    SLEEP,
+    SNOOZED,
+    SPAWN,
     TRANSACTION,
     TRY,
 )
@@ -267,4 +270,13 @@ def find_foreign_step(steps: Iterable[Step]) -> Step | None:
     """Return the first reserved step that the Elixir SDK recorded. Its value must not be interpreted (§2)."""
     return next(
         (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
+    )
+
+
+def has_progressed(records: Iterable[Step], *, since: datetime) -> bool:
+    """Return whether a job has finished a step or begun to wait after a time. A new record has no time yet."""
+    return any(
+        (not is_reserved(record.name) or record.name.startswith((SLEEP, AWAIT, SPAWN, SNOOZED)))
+        and (record.inserted_at is None or record.inserted_at > since)
+        for record in records
     )

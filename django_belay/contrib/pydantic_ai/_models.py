@@ -100,7 +100,7 @@ class ModelSteps(AbstractCapability[Any]):
             return delay if self.failures + 1 < (self.retries.max_attempts or MAX_ATTEMPTS) else None
         since = datetime.fromisoformat(self.failing_since) if self.failing_since else None
         period = Period.measure(retry_for, since, require_job_run().services.clock.now())
-        if period.left <= timedelta(0) or (requested and delay > period.left.total_seconds()):
+        if not period.has_room(timedelta(seconds=delay) if requested else None):
             return None
         return period.fit(timedelta(seconds=delay)).total_seconds()
 

@@ -30,7 +30,12 @@ from django_belay.engine.endings import periods
 from django_belay.engine.endings.accidents import Records, may_apply
 from django_belay.engine.endings.decision import Ending, Rules, decide
 from django_belay.engine.endings.on_failure import build_follow_ups, find_job
-from django_belay.engine.endings.outcomes import build_error_entry, is_timed, primary_exception
+from django_belay.engine.endings.outcomes import (
+    build_error_entry,
+    find_requested_delay,
+    is_timed,
+    primary_exception,
+)
 from django_belay.engine.run import Run, has_secrets
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -119,7 +124,8 @@ def _add_period(ending: Ending, job: Job, options: JobOptions, services: Service
         records = _read_records(services, job, options, ending.records) or {}
         since = periods.find_start(failure, records.values())
     period = periods.Period.measure(options.retry_for or 0, since, now)
-    return ending._replace(period=period, is_out_of_time=not period.has_room(error, job, now))
+    has_room = period.has_room(find_requested_delay(error, job, now))
+    return ending._replace(period=period, is_out_of_time=not has_room)
 
 
 def _read_records(services: Services, job: Job, options: JobOptions, known: Records | None) -> Records | None:

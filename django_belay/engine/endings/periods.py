@@ -14,12 +14,10 @@ from typing import NamedTuple
 
 from django_belay.contract.error_entry import ADDED_ATTEMPTS, FAILING_SINCE, list_entries
 from django_belay.contract.job import JSON, Job, Step
-from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import ACCIDENT
 from django_belay.engine.endings.accidents import LEASE_EXPIRED
-from django_belay.engine.endings.outcomes import find_requested_delay
 from django_belay.exceptions import ProcessDied
-from django_belay.records.reserved import AWAIT, SLEEP, SNOOZED, SPAWN
+from django_belay.records.step_history import has_progressed
 
 #: Without this, a backoff of zero would call a failing service and store an error as fast as it can for hours.
 MIN_DELAY = timedelta(seconds=1)
@@ -37,9 +35,9 @@ class Period(NamedTuple):
         since = since or now
         return cls(since, timedelta(seconds=retry_for) - (now - since))
 
-    def has_room(self, error: BaseException, job: Job, now: datetime) -> bool:
-        """Return whether there is time for another attempt. The delay of a ``RetryAfter`` is never shortened."""
-        return self.left > timedelta(0) and (find_requested_delay(error, job, now) or self.left) <= self.left
+    def has_room(self, requested: timedelta | None) -> bool:
+        """Return whether there is time for another attempt. A delay that the error requests is never shortened."""
+        return self.left > timedelta(0) and (requested or self.left) <= self.left
 
     def fit(self, delay: timedelta) -> timedelta:
         """Shorten a backoff, so that the last attempt is made when the period ends."""
@@ -59,10 +57,6 @@ def find_failure(job: Job) -> Mapping[str, JSON] | None:
 
 def find_start(failure: Mapping[str, JSON], records: Iterable[Step]) -> datetime | None:
     """Return the start of a failure's period, unless the job has since finished a step or begun to wait."""
-    failed_at = datetime.fromisoformat(failure["at"])
-    for record in records:
-        is_progress = not is_reserved(record.name) or record.name.startswith((SLEEP, AWAIT, SPAWN, SNOOZED))
-        # A new record has no time yet.
-        if is_progress and (record.inserted_at is None or record.inserted_at > failed_at):
-            return None
+    if has_progressed(records, since=datetime.fromisoformat(failure["at"])):
+        return None
     return datetime.fromisoformat(failure[FAILING_SINCE])

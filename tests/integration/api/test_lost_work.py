@@ -63,6 +63,12 @@ def errs_once_and_sleeps(ctx):
     ctx.sleep("nap", 9000)
 
 
+def errs_once_and_polls_a_child(ctx):
+    fail_once()
+    ctx.spawn("source", source)
+    ctx.snooze(9000)
+
+
 def retries_a_step_once_and_waits(ctx):
     do("it", flaky=True)
     ctx.wait_signal("go")
@@ -81,7 +87,14 @@ def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(func
 
 
 @pytest.mark.parametrize(
-    "function", [waits, errs_once_and_waits, errs_once_and_sleeps, retries_a_step_once_and_waits]
+    "function",
+    [
+        waits,
+        errs_once_and_waits,
+        errs_once_and_sleeps,
+        errs_once_and_polls_a_child,
+        retries_a_step_once_and_waits,
+    ],
 )
 def test_job_that_is_only_late_is_no_problem(function):
     miss_deadline(deploy(function, **OPTIONS).enqueue())

@@ -21,7 +21,7 @@ from django_belay.engine.durable.durable_run import DurableRun
 from django_belay.engine.durable.history.missed_undos import replace_missed_undos
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import Park
-from django_belay.records.child_work import SPARED, describe_obstacles, list_spawns
+from django_belay.records.child_work import SPARED, list_spawns, report_stuck_jobs
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
@@ -46,7 +46,7 @@ def stop_children(job_run: DurableRun, job: Job, steps: Sequence[Step]) -> None:
             if not job_run.steps.find(f"{SPARED}{one.id}"):
                 job_run.steps.record(f"{SPARED}{one.id}", None)
         if _list_spared(job_run):
-            reports = describe_obstacles(stuck, may_be_replaced=may_be_replaced(job))
+            reports = report_stuck_jobs(stuck, may_be_replaced=may_be_replaced(job))
             replace_missed_undos(storage, job, reports + describe_missed_undos(job, steps), now)
         moving = [one for one in obstacles if one not in stuck]
         if wait := _wait_for(storage, (moving or stuck)[-1], now + (_POLL if moving else _STUCK_POLL)):

@@ -39,6 +39,7 @@ from django_belay.engine.durable.waits.waiting import wait_for, wait_for_async
 from django_belay.engine.endings.outcomes import (
     ZERO_DELAYS,
     delay_after,
+    find_requested_delay,
     has_retry_after,
     has_zero_delay,
     note_pause,
@@ -375,7 +376,7 @@ class LiveCall:
         now = services.clock.now()
         last_retry = self._steps.history.steps.get(f"{RETRY}{call.name}:{self._attempt_number - 1}")
         period = self._policy.find_period(last_retry, now)
-        if period and not period.has_room(error, job, now):
+        if period and not period.has_room(find_requested_delay(error, job, now)):
             return None
         if call.definition.undo:  # Only the refusal of a first attempt keeps the step from being undone.
             call.key.refuse_if_withheld(f"needed another attempt of step {call.name!r}")
