@@ -1322,3 +1322,40 @@ def test_mismatch_freezes_a_task_and_an_isolated_job_without_reporting_a_failure
     project.work()
     assert summary(project) == [("order", "succeeded", 1), ("isolated", "succeeded", 1)]
     assert project.notes() == ["charge", "charge"]
+
+
+@both_storages
+def test_step_in_a_task_waits_for_its_quota_and_its_cap(project):
+    tasks = """
+        from django_belay import Cost, rates, step
+
+        @step(rate=["gpt", "plan"], rate_key="tenant", cost=lambda _: Cost(usd=1))
+        def ask(tenant, number):
+            note(f"start {number}")
+            time.sleep(0.2)
+            note("end")
+
+        @app.task(bind=True, autoretry_for=(Exception,))
+        def research(self, tenant):
+            for number in range(3):
+                ask(tenant, number)
+            return self.request.retries
+    """
+    rates = {"gpt": {"running": 1}, "plan": {"usd": 2, "resets": "monthly", "per_key": True}}
+    create(project, tasks, QUEUES={"celery": 2}, RATES=rates)
+    ids = call(project, "print(research.delay(7).id, research.delay(8).id)").split()
+    project.start_worker()
+    project.until(lambda: len(project.notes()) >= 8 and [one[1] for one in summary(project)] == ["ready"] * 2)
+    output = call(
+        project,
+        f"""
+        for tenant, task_id in zip((7, 8), {ids}):
+            before = rates.get_usage("plan", key=tenant).usd
+            rates.put("plan", key=tenant, usd=9)
+            retries = AsyncResult(task_id).get(timeout=60)
+            print(int(before), retries, int(rates.get_usage("plan", key=tenant).usd))
+        """,
+    )
+    assert output.splitlines() == ["2 0 3"] * 2
+    assert project.notes()[1::2] == ["end"] * 6
+    assert sorted(project.notes()[::2]) == [f"start {number}" for number in (0, 0, 1, 1, 2, 2)]
