@@ -8,6 +8,7 @@ from django_belay._api.caps import KEY_TYPES, format_key
 from django_belay._api.rate_options import get_step_quotas, select_arguments
 from django_belay._compat.sensitive_variables import is_marked
 from django_belay.conf.tenants import get_public_schema
+from django_belay.contract.job import Job
 from django_belay.contract.money import Cost
 from django_belay.engine.caller.step_definition import StepDefinition
 from django_belay.engine.durable.durable_run import DurableRun
@@ -19,9 +20,9 @@ from django_belay.utils.masking import MASK, is_secret_name
 
 
 def get_demand(step: StepDefinition, job_run: DurableRun, arguments: Mapping[str, Any]) -> Demand:
-    services, meta = job_run.services, job_run.run.job.meta
+    services, job = job_run.services, job_run.run.job
     entries, keys = get_step_quotas(step, services.options.rates), {}
-    text, is_secret = ("", False) if step.rate_key is None else _get_key(step, arguments, meta)
+    text, is_secret = ("", False) if step.rate_key is None else _get_key(step, arguments, job)
     for name, quotas in entries.items():
         schema = services.hooks.get_schema() if quotas[0].is_cap else None
         tenant = schema if schema and schema != get_public_schema() else ""
@@ -29,10 +30,10 @@ def get_demand(step: StepDefinition, job_run: DurableRun, arguments: Mapping[str
         # Only the usage of a cap needs the key itself. Otherwise it is stored just to be shown.
         is_hidden = is_secret and not quotas[0].is_cap
         keys[StepLimit.from_rates(name, quotas, key.key_hash)] = LimitKey(name, MASK) if is_hidden else key
-    return Demand(keys, partial(_get_estimate, step, arguments))
+    return Demand(keys, partial(_get_estimate, step, arguments), callable(step.cost))
 
 
-def _get_key(step: StepDefinition, arguments: Mapping[str, Any], meta: Mapping[str, Any]) -> tuple[str, bool]:
+def _get_key(step: StepDefinition, arguments: Mapping[str, Any], job: Job) -> tuple[str, bool]:
     """Return the text of a call's key, and whether it may be a secret."""
     key, values = step.rate_key, _add_defaults(step, arguments)
     used = select_arguments(key, values) if callable(key) else {str(key): values.get(str(key))}
@@ -41,14 +42,18 @@ def _get_key(step: StepDefinition, arguments: Mapping[str, Any], meta: Mapping[s
         raise ConfigurationError(
             f"The rate_key of step {step.name!r} must give {KEY_TYPES}, got {type(value).__name__}."
         )
-    # A function can read a credential from anywhere, such as the settings or a client object.
-    is_unknown = callable(key) and isinstance(value, str) and value not in meta.values()
+    # Any string can be a credential, such as a webhook's URL, unless the job already shows it.
+    fields = [*job.meta.items(), *(job.input.items() if isinstance(job.input, dict) else ())]
+    shown = [field for name, field in fields if not is_secret_name(name)]
+    is_unknown = isinstance(value, str) and value not in shown
     return text, is_unknown or any(is_secret_name(name) or is_marked(step.function, name) for name in used)
 
 
 def _get_estimate(step: StepDefinition, arguments: Mapping[str, Any]) -> Cost:
+    """Return a call's estimate. A fixed cost stands in for any unit that it omits."""
+    fixed = step.cost if isinstance(step.cost, Cost) else Cost()
     if step.estimate is None:
-        return step.cost if isinstance(step.cost, Cost) else Cost()
+        return fixed
     estimate: object = step.estimate
     if callable(estimate):
         estimate = estimate(**select_arguments(estimate, _add_defaults(step, arguments)))
@@ -56,7 +61,7 @@ def _get_estimate(step: StepDefinition, arguments: Mapping[str, Any]) -> Cost:
         raise ConfigurationError(
             f"The estimate of step {step.name!r} must return a Cost, got {type(estimate).__name__}."
         )
-    return estimate
+    return Cost(usd=estimate.usd or fixed.usd, tokens=estimate.tokens or fixed.tokens)
 
 
 def _add_defaults(step: StepDefinition, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,8 +4,9 @@ A limit has these records, and a limit per key has them for each key:
 
 - *Slices* count the calls or tokens of each quota that has a period, as for a queue's strict limit.
 - A *hold* stands for a running call, under a quota of running calls or a cap. It has the call's estimate, and counts
-  only while its job has the lease under which it was taken.
-- A cap has a row for its usage in each period, and one for any amount that replaces that of the settings.
+  only while its job has the lease under which it was taken. If a call's cost is unknown, its hold at a cap has no
+  amount. It counts as the key's highest cost in the period or, until there is one, as the whole cap.
+- A cap has a row for its usage and highest cost in each period, and one for any amount that replaces the setting.
 - A *pause* is the end of a delay that ``RetryAfter`` requested. No call starts before it.
 - A *ticket* gives a waiting caller its place. A call may start only if that leaves room for each earlier ticket.
   A ticket's number is a time in microseconds. Its ``count`` is the number of seconds after that time at which it
@@ -158,6 +159,7 @@ class LimitedCall:
     Attributes:
         run: The ``leased_by`` of its job.
         hold: The name of its holds.
+        has_cost_function: Whether only its result says what it costs.
         enclosing: The holds of the steps around it, whose estimates don't count against it.
         has_turn: Whether it need not leave room for the estimates at the front of a line.
     """
@@ -167,6 +169,7 @@ class LimitedCall:
     hold: str = ""
     usd_micros: int = 0
     tokens: int = 0
+    has_cost_function: bool = False
     enclosing: tuple[str, ...] = ()
     has_turn: bool = True
 
@@ -178,8 +181,10 @@ class LimitedCall:
         """Return the holds to ignore. They include its own, in case the response to an earlier try was lost."""
         return [self.hold, *self.enclosing] if limit.cap else [self.hold]
 
-    def build_hold(self, limit: StepLimit) -> dict[str, int | str]:
-        return {"job": self.job_id, "run": self.run, "amount": limit.get_amount(self)}
+    def build_hold(self, limit: StepLimit) -> dict[str, int | str | None]:
+        amount = limit.get_amount(self)
+        is_unknown = limit.cap is not None and self.has_cost_function and not amount
+        return {"job": self.job_id, "run": self.run, "amount": None if is_unknown else amount}
 
 
 #: A call that has no estimate, and whose limits have no holds.

@@ -104,6 +104,10 @@ def test_key_of_a_job_with_sensitive_arguments_is_masked(admin_client):
     [
         ("api_key", "***"),
         ("marked", "***"),
+        ("url", "***"),
+        ("account", "***"),
+        ("shop", "south"),
+        (lambda shop: shop, "south"),
         (lambda api_key: api_key, "***"),
         (lambda marked: len(marked), "***"),
         (lambda: ACME, "***"),
@@ -114,12 +118,13 @@ def test_key_of_a_job_with_sensitive_arguments_is_masked(admin_client):
 def test_secret_key_of_a_limit_is_neither_stored_nor_shown(admin_client, rate_key, shown):
     @step(rate="shop", rate_key=rate_key)
     @sensitive_variables("marked")
-    def ask(api_key, marked):
+    def ask(api_key, marked, url, account, shop):
         pass
 
     with override_belay(RATES={"shop": {"allowed": 1, "period": "1h", "per_key": True}}):
-        research = deploy(lambda: ask(ACME, ACME)).using(meta={"tenant": "north"})
-        _, waiting = research.enqueue(), research.enqueue()
+        research = deploy(lambda shop, token: ask(ACME, ACME, ACME, token, shop))
+        research = research.using(meta={"tenant": "north"})
+        _, waiting = (research.enqueue("south", "Acme's token") for _ in range(2))
         drain()
         wait_for_index(5)
         page = read(admin_client, job_url(waiting.id))

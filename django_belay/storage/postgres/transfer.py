@@ -54,6 +54,7 @@ class PostgresRows:
         return [node.incarnation for node in self._store.list_nodes() if node.beat_at >= since]
 
     def dump(self, table: str) -> Iterator[Row]:
+        amounts = ("usd_micros", "tokens", "max_usd_micros", "max_tokens")
         dumps: dict[str, Callable[[], Iterator[Row]]] = {
             "jobs": self._dump_jobs,
             "steps": self._dump_steps,
@@ -66,7 +67,7 @@ class PostgresRows:
             "crons": self._dump_crons,
             "slots": lambda: self._dump_table("dump_slots", ("name", "slot", "fired_at")),
             "usage": lambda: self._dump_table(
-                "dump_usage", ("name", "period", "key_hash", "key", "schema_name", "usd_micros", "tokens")
+                "dump_usage", ("name", "period", "key_hash", "key", "schema_name", *amounts)
             ),
         }
         return dumps[table]()

@@ -72,6 +72,21 @@ def test_hold_counts_once_and_only_under_its_lease(store, one_owner, clock):
     assert [signal.name for signal in store.list_signals(RUNNING.hold_scope)] == [f"{second.id}:1"]
 
 
+def test_call_without_an_estimate_counts_as_the_highest_cost_of_the_period(store, clock):
+    [job] = add_running(store, clock)
+
+    def count_admitted():
+        return [take(store, clock, job, n, CAP, has_cost_function=True) for n in range(5)].count(None)
+
+    assert count_admitted() == 1
+    for usd_micros in 1, 2:
+        charge(store, clock, job.id, usd_micros)
+    assert count_admitted() == 4
+    charge(store, clock, job.id, 0)
+    assert store.read_step_limit(CAP, now=clock.now()).running_amount == 8
+    assert store.read_step_limit(CAP, now=MONTH.get_period_end(clock.now())).running_amount == 4 * 10
+
+
 def test_usage_is_listed_by_key_with_any_own_amount(store, clock):
     [job], north, idle = add_running(store, clock), replace(KEY, schema="north"), replace(KEY, key="idle")
     for key, amount in (KEY, 3), (north, 2**40), (KEY, 4):

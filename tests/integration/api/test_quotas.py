@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from io import StringIO
+from itertools import accumulate
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -118,6 +119,39 @@ def test_work_waits_at_a_cap_until_its_local_month_turns(function, interrupt):
     assert sorted(done) == list(range(5))
     assert all(FEBRUARY <= at < FEBRUARY + timedelta(seconds=5) for at in times[3:])
     assert [spent(on=date(2040, month, 15)) for month in (1, 2)] == [3, 2]
+
+
+@pytest.mark.parametrize(
+    ("options", "batches"),
+    [
+        pytest.param({"cost": lambda _: DOLLAR}, [1, 2], id="no estimate"),
+        pytest.param({"cost": lambda _: DOLLAR, "estimate": Cost(tokens=9)}, [1, 2], id="only tokens"),
+        pytest.param({"cost": lambda _: DOLLAR, "estimate": DOLLAR}, [3], id="dollars"),
+        pytest.param({"cost": DOLLAR, "estimate": Cost(tokens=9)}, [3], id="a fixed cost"),
+        pytest.param({"cost": lambda _: Cost(tokens=9)}, [1, 4], id="a free model"),
+        pytest.param({}, [5], id="no cost"),
+    ],
+)
+def test_running_calls_do_not_exceed_a_cap(options, batches):
+    """``batches`` has the number of calls that start together, each time that the earlier ones have ended."""
+
+    @step(rate="plan", rate_key=lambda: 7, **options)
+    async def ask(number):
+        size = next(total for total in accumulate(batches) if total > len(done))
+        note(number)
+        async with asyncio.timeout(10):
+            while len(done) < size:
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.2)  # Leave time for one call too many.
+        seen.append(len(done))
+
+    async def main():
+        await asyncio.gather(*map(ask, range(5)))
+
+    seen = []
+    deploy(main, max_attempts=1).enqueue()
+    drain(raise_failures=True)
+    assert sorted(set(seen)) == list(accumulate(batches))
 
 
 def test_cap_is_not_skipped_just_before_it_resets(clock):
@@ -315,6 +349,16 @@ def test_quota_of_tokens_counts_the_estimate_and_then_the_cost(calls, hours):
     drain(with_scheduled=True, raise_failures=True)
     assert done == [estimate for estimate, _ in calls]
     assert [(at - START) // HOUR for at in times] == hours
+
+
+@pytest.mark.parametrize(
+    ("cost", "calls"), [(DOLLAR, 2), (lambda _: DOLLAR, 2), (None, 2), (lambda _: Cost(), 5)]
+)
+def test_cost_in_dollars_alone_keeps_the_estimate_of_tokens(cost, calls):
+    ask = step(name="ask", rate="gpt", estimate=Cost(tokens=400), cost=cost)(lambda: note(1))
+    deploy(lambda: ask()).enqueue_many([{}] * 5)
+    drain(raise_failures=True)
+    assert len(done) == calls
 
 
 class Gauge:

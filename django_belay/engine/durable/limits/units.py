@@ -31,6 +31,7 @@ class Demand(NamedTuple):
 
     keys: Mapping[StepLimit, LimitKey]
     get_estimate: Callable[[], Cost]
+    has_cost_function: bool
 
 
 class Units:
@@ -62,6 +63,7 @@ class Units:
                 hold=f"{job.id}:{hash_key(f'{job.leased_by}:{call}')}",
                 usd_micros=estimate.usd_micros,
                 tokens=estimate.tokens,
+                has_cost_function=demand.has_cost_function,
                 enclosing=tuple(holder.hold for holder in self.enclosing),
             )
         self._actual_tokens = self.call.tokens
@@ -141,9 +143,9 @@ class Units:
         return [row for limit in self._asked for row in limit.list_slices(unit, at)]
 
     def note_cost(self, cost: CostOption, value: Any) -> Any:
-        """Return the cost of a result, which replaces the estimate."""
+        """Return the cost of a result, which replaces the estimate unless it has only dollars."""
         price = cost(value) if callable(cost) else cost
-        if isinstance(price, Cost):
+        if isinstance(price, Cost) and (price.tokens or not price.usd_micros):
             self._actual_tokens = price.tokens
         return price
 

@@ -32,7 +32,7 @@ class CapOperations(Operations):
     ) -> None:
         name = usage_key(key.name, OWN_AMOUNT, key.key_hash)
         if usd_micros is not None or tokens is not None:
-            _put(txn, key, OWN_AMOUNT, usd_micros, tokens)
+            _put(txn, key, OWN_AMOUNT, usd_micros=usd_micros, tokens=tokens)
         elif txn.table_row("usage", name):
             txn.drop("usage", name)
         _recheck_line(txn, key)
@@ -65,14 +65,26 @@ def read_usage(txn: Transaction, cap: StepLimit, period: str, key_hash: str) -> 
     )
 
 
+def get_unknown_cost(txn: Transaction, cap: StepLimit, own_amount: int | None) -> int:
+    """Return what a hold without an amount counts as."""
+    quota = cap.quotas[0]
+    if used := txn.table_row("usage", usage_key(cap.name, quota.get_period(txn.now), cap.key_hash)):
+        return int(used["max_usd_micros" if quota.unit == "usd" else "max_tokens"])
+    return quota.for_key(own_amount).allowed
+
+
 def charge(txn: Transaction, charges: Sequence[tuple[LimitKey, str]], usd_micros: int, tokens: int) -> None:
     for key, period in charges:
         used: Mapping[str, Any] = txn.table_row("usage", usage_key(key.name, period, key.key_hash)) or {}
-        _put(txn, key, period, used.get("usd_micros", 0) + usd_micros, used.get("tokens", 0) + tokens)
+        amounts = {}
+        for column, amount in ("usd_micros", usd_micros), ("tokens", tokens):
+            amounts[column] = used.get(column, 0) + amount
+            amounts[f"max_{column}"] = max(used.get(f"max_{column}", 0), amount)
+        _put(txn, key, period, **amounts)
 
 
-def _put(txn: Transaction, key: LimitKey, period: str, usd_micros: int | None, tokens: int | None) -> None:
-    row = {**key.to_columns(), "period": period, "usd_micros": usd_micros, "tokens": tokens}
+def _put(txn: Transaction, key: LimitKey, period: str, **amounts: int | None) -> None:
+    row = {**key.to_columns(), "period": period, "max_usd_micros": None, "max_tokens": None, **amounts}
     txn.put("usage", usage_key(key.name, period, key.key_hash), row)
 
 

@@ -126,6 +126,8 @@ def read_limit(
     uncounted = {signal_key(limit.hold_scope, name) for name in call.list_uncounted(limit)}
     holds = [hold for key, hold in _list_holds(txn, limit) if key not in uncounted and _is_leased(txn, hold)]
     usage = caps.read_usage(txn, limit, limit.cap.get_period(now), limit.key_hash) if limit.cap else None
+    own_cap = usage.allowed if usage else None
+    unknown = caps.get_unknown_cost(txn, limit, own_cap) if limit.cap else 0
     return Refusal(
         name=limit.name,
         slices=slices,
@@ -133,9 +135,9 @@ def read_limit(
         ahead_amount=sum(amounts.get(key, 0) for key in ahead) + max(front, default=0),
         paused_until=max(read(limit.pause_bucket, to_ms(now) + 1, sys.maxsize), default=0),
         running=len(holds),
-        running_amount=sum(hold["amount"] for hold in holds),
+        running_amount=sum(unknown if hold["amount"] is None else hold["amount"] for hold in holds),
         spent=limit.get_amount(usage) if usage else 0,
-        own_cap=usage.allowed if usage else None,
+        own_cap=own_cap,
     )
 
 

@@ -45,18 +45,21 @@ states AS MATERIALIZED (
          (SELECT json_object_agg(q.signature, q.slices) FROM windows AS q
            WHERE q.position = l.position AND q.used > 0) AS slices,
          t.ahead, t.amount + COALESCE(f.amount, 0) AS ahead_amount, COALESCE(p.window_start, 0) AS paused_until,
-         h.running, h.amount AS running_amount,
-         COALESCE((SELECT CASE WHEN l.is_usd THEN u.usd_micros ELSE u.tokens END FROM belay_x_usage AS u
-                    WHERE l.cap IS NOT NULL AND u.name = l.name AND u.period = l.period
-                      AND u.key_hash = l.key_hash), 0) AS spent,
-         (SELECT CASE WHEN l.is_usd THEN u.usd_micros ELSE u.tokens END FROM belay_x_usage AS u
-           WHERE l.cap IS NOT NULL AND u.name = l.name AND u.period = '' AND u.key_hash = l.key_hash) AS own_cap
+         h.running, h.amount AS running_amount, COALESCE(u.spent, 0) AS spent, o.own_cap
     FROM limits AS l
+    LEFT JOIN LATERAL (SELECT CASE WHEN l.is_usd THEN u.usd_micros ELSE u.tokens END AS spent,
+                              CASE WHEN l.is_usd THEN u.max_usd_micros ELSE u.max_tokens END AS highest
+                         FROM belay_x_usage AS u
+                        WHERE l.cap IS NOT NULL AND u.name = l.name AND u.period = l.period AND u.key_hash = l.key_hash
+                        LIMIT 1) AS u ON true
+    LEFT JOIN LATERAL (SELECT CASE WHEN l.is_usd THEN u.usd_micros ELSE u.tokens END AS own_cap FROM belay_x_usage AS u
+                        WHERE l.cap IS NOT NULL AND u.name = l.name AND u.period = '' AND u.key_hash = l.key_hash
+                        LIMIT 1) AS o ON true
    CROSS JOIN LATERAL (SELECT count(*) AS ahead, COALESCE(sum(t.amount), 0) AS amount FROM tickets AS t
                         WHERE t.position = l.position AND t.ticket < (SELECT %(ticket)s::bigint)
                           AND t.ticket <> (SELECT %(replaces)s::bigint)) AS t
-   CROSS JOIN LATERAL (SELECT count(*) AS running, COALESCE(sum(h.amount), 0) AS amount FROM holds AS h
-                        WHERE h.position = l.position AND h.is_leased) AS h
+   CROSS JOIN LATERAL (SELECT count(*) AS running, COALESCE(sum(COALESCE(h.amount, u.highest, o.own_cap, l.cap)), 0) AS amount
+                         FROM holds AS h WHERE h.position = l.position AND h.is_leased) AS h
     LEFT JOIN LATERAL (SELECT r.window_start FROM belay_rate AS r, generate_series(1, (SELECT 1))
                         WHERE r.bucket = l.pause_bucket AND r.window_start > (SELECT %(now_ms)s::bigint)
                         ORDER BY r.window_start DESC LIMIT 1) AS p ON true
