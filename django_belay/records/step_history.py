@@ -53,7 +53,7 @@ class Header:
         batch: If the call was made before earlier ones had started, as in ``gather()``, the number of the first.
         arguments: The fingerprint of each argument of a step. That of a ``ctx.step()`` has no ``call``.
         hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
-        effects: What the step did to each argument that it changed or read from, other than ``changes``.
+        argument_effects: What the step did to each argument that it changed or read from, other than ``changes``.
         instances: For a call with new model instances, their ``InstanceFields``.
         changes: The patches of the containers in the arguments. See ``argument_watch.py``.
         has_read_key: Whether the step read its idempotency key. It is false only if the key was recorded in advance.
@@ -75,7 +75,7 @@ class Header:
     batch: int = 0
     arguments: Mapping[str, str] | None = None
     hashes: Mapping[str, Mapping[str, str]] | None = None
-    effects: Mapping[str, Mapping[str, Any]] | None = None
+    argument_effects: Mapping[str, Mapping[str, Any]] | None = None
     instances: Any = None
     changes: Any = None
     has_read_key: bool | None = None
@@ -103,8 +103,8 @@ class Header:
             fields["args"] = self.arguments
         if self.hashes:
             fields["hashes"] = self.hashes
-        if self.effects:
-            fields["did"] = self.effects
+        if self.argument_effects:
+            fields["did"] = self.argument_effects
         if self.instances is not None:
             fields["new"] = self.instances
         if self.changes:
@@ -185,7 +185,7 @@ def read_header(step: Step) -> Header | None:
         has_read_key=fields.get("keyed"),
         hashes=fields.get("hashes"),
         unversioned_hashes=fields.get("data"),
-        effects=fields.get("did"),
+        argument_effects=fields.get("did"),
         observed=tuple(fields["after"]) if "after" in fields else None,
         holds_place="place" in fields,
         version=fields.get("v", 1),

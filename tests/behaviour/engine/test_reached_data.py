@@ -245,7 +245,7 @@ def test_closure_that_a_step_only_reads_takes_no_record(driver):
 def test_lost_change_in_a_record_of_2_0_is_reported(driver):
     effects = {"self": {"set": [0, ["errors"], fingerprint([fingerprint([])])]}}
     header = Header(
-        call="call#1", position="#1", arguments={"self": fingerprint({})}, effects=effects, version=3
+        call="call#1", position="#1", arguments={"self": fingerprint({})}, argument_effects=effects, version=3
     )
     driver.record({"call#1": header.wrap(None)})
     assert "new value of 'errors'" in driver.deploy(lambda: Service(errors=[]).call()).run_until_frozen()

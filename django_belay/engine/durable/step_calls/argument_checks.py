@@ -60,7 +60,7 @@ def is_same_work(arguments: Mapping[str, Argument], recorded: Header) -> bool:
 def replay_effects(job_run: DurableRun, arguments: Mapping[str, Argument], recorded: Header) -> None:
     """Move a replayed call's files as its function did, and note or report what cannot be repeated."""
     for parameter, argument in arguments.items():
-        effects = (recorded.effects or {}).get(parameter, {})
+        effects = (recorded.argument_effects or {}).get(parameter, {})
         _replay_stream_use(job_run, recorded.call, parameter, argument, effects)
         inserted = argument.list_lost_inserts(effects)
         if inserted:

@@ -5,7 +5,7 @@ A replay skips the step's function, so the watch records three things in the cal
 - ``changes``: the patches of lists, dictionaries, sets and dataclasses, which a replay applies. If one of the first
   three can't be patched, it is the parameter's name instead, and a replay is a divergence.
 - ``instances``: the fields of new model instances, which a replay restores.
-- ``effects``: any other change, which ``argument_checks`` reports if it matters. A closure counts as one more argument.
+- ``argument_effects``: any other change, which ``argument_checks`` reports if it matters. A closure counts as one more argument.
 
 Changes during a concurrent call may be those of other tasks, so ``calls/shared_data.py`` checks them later.
 """
@@ -158,11 +158,11 @@ class ArgumentWatch:
         if self._shares_receiver:
             self.objects["self"].attribute_hashes = {}
             header.hashes = self.hashes
-        has_changes = self._changed or header.effects
+        has_changes = self._changed or header.argument_effects
         if has_changes and (self._is_concurrent or not shared_data.is_alone(self._job_run.calls)):
             for index, container in enumerate(self._changed):
                 self._share_container(index, container).is_live = True
-            for parameter, effects in header.effects.items() if header.effects else ():
+            for parameter, effects in header.argument_effects.items() if header.argument_effects else ():
                 for change in self.objects[parameter].iter_sets(effects):
                     self._share_attribute(parameter, change).is_live = True
         if self._job_run.calls.shared.pending:
@@ -187,7 +187,7 @@ class ArgumentWatch:
         recorder = Recorder(self.objects, max_bytes)
         result = self._returned and self._returned.value
         effects = {key: one.find_effects(result, recorder.covered) for key, one in self.objects.items()}
-        header.effects = {key: found for key, found in effects.items() if found}
+        header.argument_effects = {key: found for key, found in effects.items() if found}
         header.changes, self._changed = recorder.patches or None, recorder.changed
         for parameter, container in recorder.lost:
             # The result of `state = enrich(state)` takes the argument's place.
@@ -275,10 +275,10 @@ class ArgumentWatch:
                     f"Step {self._step!r} changed its argument {parameter!r} in a way that a replay can't repeat.",
                     "Return the result instead or, if the argument is only a cache, list it in ignore_args.",
                 )
-        if recorded.effects:
+        if recorded.argument_effects:
             argument_checks.replay_effects(self._job_run, self.objects, recorded)
             for parameter, argument in self.objects.items():
-                effects = recorded.effects.get(parameter, {})
+                effects = recorded.argument_effects.get(parameter, {})
                 for change in () if "returned" in effects else argument.iter_sets(effects):
                     self._replay_set(parameter, change)
 

@@ -58,7 +58,7 @@ class IdentifiedCall:
             header.batch,
             header.arguments,
             header.hashes,
-            header.effects,
+            header.argument_effects,
             header.instances,
             header.changes,
             header.has_read_key,

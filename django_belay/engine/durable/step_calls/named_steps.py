@@ -308,7 +308,12 @@ class NamedCall:
     def _record_header(self, value: Any) -> Any:
         """Record the header of a try that has returned, just before its result."""
         path, saved = self._sequence.path, self._list_saved()
-        if saved or self._header.arguments or self._header.effects or self._header.instances is not None:
+        if (
+            saved
+            or self._header.arguments
+            or self._header.argument_effects
+            or self._header.instances is not None
+        ):
             header = replace(self._header, parents=(path,))
             if self._watch:
                 self._watch.make_room(header, None)
