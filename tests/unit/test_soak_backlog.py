@@ -8,6 +8,8 @@ from soak.tenants.api import Api
 from soak.tenants.backlog.checks import Call, Observations, describe_metrics, run_checks
 from soak.tenants.records import Options, Request
 
+pytestmark = pytest.mark.merge
+
 
 @pytest.fixture
 def seen():

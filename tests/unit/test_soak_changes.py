@@ -10,6 +10,8 @@ from soak.driver import changes
 from soak.driver.checks import run_checks
 from soak.driver.rows import Effect, Job, Snapshot
 
+pytestmark = pytest.mark.merge
+
 # Each job's kind and result by ID, and the effects in the order in which they started.
 JOBS = {
     1: ("Soak.Editor", 5),

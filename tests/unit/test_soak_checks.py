@@ -14,6 +14,8 @@ from soak.driver.rows import CRASH, Effect, Fault, Snapshot
 from soak.driver.waves import CRON_KIND
 from tests.unit.soak_checks_helpers import change, duplicate, remove, remove_effects, valid_snapshot
 
+pytestmark = pytest.mark.merge
+
 TIMEOUT = {"attempt": 1, "type": "django_belay.exceptions.Timeout", "at": "1970-01-01T00:00:30Z"}
 
 

@@ -6,6 +6,8 @@ from soak.deployments.bank import KEY_LIFETIME_S, Bank, Request
 from soak.deployments.checks import CAUSES, Observations, name_cause, run_checks
 from soak.deployments.releases import RELEASES
 
+pytestmark = pytest.mark.merge
+
 
 def pay(bank, order, key, *, action="charge", step="charge#1"):
     return bank.handle(Request(action=action, order=order, key=key, step=step))

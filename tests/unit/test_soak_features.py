@@ -15,6 +15,8 @@ from soak.driver.checks import run_checks
 from soak.driver.rows import Effect, Fault, Job, LedgerEntry, Snapshot
 from tests.unit.soak_checks_helpers import change, duplicate, remove, remove_effects, valid_snapshot
 
+pytestmark = pytest.mark.merge
+
 CHECKS = features.CHECKS
 
 

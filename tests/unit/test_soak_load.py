@@ -11,6 +11,8 @@ import pytest
 
 from soak.load import Sample, check_stability, paused
 
+pytestmark = pytest.mark.merge
+
 STEADY = Sample(
     at_s=0, done=100, backlog=0, claim_ms=5, connections=9, table_mib=1, median_mib=50, max_mib=60
 )

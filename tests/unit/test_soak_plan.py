@@ -7,6 +7,8 @@ import pytest
 from soak.__main__ import main
 from soak.plan import Plan
 
+pytestmark = pytest.mark.merge
+
 
 def test_each_load_changes_only_the_rate_of_its_own_workload():
     default = Plan.for_duration(60, 3, load=1)

@@ -8,6 +8,8 @@ from soak.tenants.api import Api
 from soak.tenants.checks import JobRecord, Observations, describe_metrics, run_checks
 from soak.tenants.records import Options, Request, Run
 
+pytestmark = pytest.mark.merge
+
 
 def make_job(tenant, pages=0, delay_s=0.1):
     items = [[tenant, page + 1] for page in range(pages)]

@@ -8,6 +8,8 @@ import pytest
 from soak.tenants.records import Options, Request
 from soak.tenants.tiers.checks import Observations, Spend, describe_metrics, run_checks
 
+pytestmark = pytest.mark.merge
+
 ROUND = [0, 1, 1, 1, *[2] * 10]
 
 

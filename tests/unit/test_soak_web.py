@@ -10,6 +10,8 @@ import pytest
 from soak.web.calls import Audit, Call, compare
 from soak.web.server import Response, find_outages
 
+pytestmark = pytest.mark.merge
+
 OK = Response(page="visit", started_at=0, duration_s=0.25, status=200)
 ERROR = replace(OK, status=500)
 KILLED = replace(OK, status=None, was_killed=True)

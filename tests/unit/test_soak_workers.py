@@ -11,6 +11,8 @@ import pytest
 from soak.workers import WorkerPool, split_commands
 from tests.integration.workers import eventually
 
+pytestmark = pytest.mark.merge
+
 
 def test_exited_process_groups_are_not_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unrelated process may have reused the group's ID."""
