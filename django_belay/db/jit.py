@@ -14,6 +14,8 @@ from psycopg.pq import TransactionStatus
 from django_belay._compat.django import list_execute_wrappers, temporary_execute_wrapper
 from django_belay.storage.postgres.statements import statement
 
+_turned_off: set[BaseDatabaseWrapper] = set()
+
 
 @contextmanager
 def without_jit(connection: BaseDatabaseWrapper) -> Iterator[None]:
@@ -21,11 +23,25 @@ def without_jit(connection: BaseDatabaseWrapper) -> Iterator[None]:
 
     This is the innermost execute wrapper, so a transaction that another wrapper begins comes first.
     """
-    if _execute in list_execute_wrappers(connection):
+    if connection in _turned_off or _execute in list_execute_wrappers(connection):
         yield
         return
     with temporary_execute_wrapper(connection, _execute):
         yield
+
+
+@contextmanager
+def keep_jit_off(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Turn the compiler off once for all queries in a block, if the caller's transaction has begun."""
+    if connection.connection.pgconn.transaction_status != TransactionStatus.INTRANS:
+        yield
+        return
+    _turned_off.add(connection)
+    try:
+        with turn_jit_off(connection.connection):
+            yield
+    finally:
+        _turned_off.discard(connection)
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:

@@ -31,7 +31,7 @@ from django_belay._compat.prepared_statements import notice_discards
 from django_belay.contract.job import NewJob
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
-from django_belay.db.jit import without_jit
+from django_belay.db.jit import keep_jit_off, without_jit
 from django_belay.db.testcase_commits import WithheldResult
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
@@ -499,7 +499,8 @@ def storage_for_drain() -> Iterator[Storage]:
     try:
         storage = _postgres_store(SharedSession(session.connection))
         storage.rotations = client.storage.rotations
-        yield storage
+        with keep_jit_off(session.connection):
+            yield storage
     finally:
         session.connection.dec_thread_sharing()
 

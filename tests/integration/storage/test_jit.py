@@ -11,10 +11,11 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_belay import db
-from django_belay.db import postgres
+from django_belay import db, job
+from django_belay.db import jit, postgres
 from django_belay.exceptions import StorageError
 from django_belay.models import Job
+from django_belay.testing import drain
 from tests.app import jobs
 
 pytestmark = [pytest.mark.postgres, pytest.mark.django_db(transaction=True)]
@@ -108,6 +109,23 @@ def test_queryset_runs_without_the_compiler() -> None:
     with db.without_jit(), db.without_jit():
         assert [*settings.all(), *settings.iterator()] == ["off", "off"]
     assert settings.get() == "on"
+
+
+@job(kind="jit.reports_setting")
+def reports_setting() -> None:
+    raise LookupError(read_setting())
+
+
+def test_drain_turns_the_compiler_off_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(jit, "temporary_execute_wrapper")
+    with transaction.atomic():
+        jobs.echo.enqueue(1)
+        assert drain().counts == {"succeeded": 1}
+        assert read_setting() == "on"
+        reports_setting.enqueue()
+        with pytest.raises(LookupError, match="off"):
+            drain(raise_failures=True)
+        assert read_setting() == "on"
 
 
 def test_wrapper_that_is_installed_in_the_block_stays():
