@@ -7,6 +7,7 @@ from collections.abc import Collection
 TIERS = ("quick", "merge", "release")
 #: The tier of the tests that have no tier marker. In any other directory, it is "merge".
 DIRECTORIES = {
+    "tests/unit/journal/": "merge",
     "tests/unit/": "quick",
     "tests/model/": "quick",
     "tests/contract/": "quick",

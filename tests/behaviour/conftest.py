@@ -60,8 +60,8 @@ def one_owner() -> None:
 
 
 #: The tier markers of the parameters of ``store``. The engine's tests depend less on the backend.
-STORE_MARKS = {"remote": pytest.mark.merge, "recovering": pytest.mark.release}
-ENGINE_STORE_MARKS = {**STORE_MARKS, "postgres": pytest.mark.merge, "remote": pytest.mark.release}
+STORE_MARKS = {"postgres": pytest.mark.merge, "remote": pytest.mark.merge, "recovering": pytest.mark.release}
+ENGINE_STORE_MARKS = {**STORE_MARKS, "remote": pytest.mark.release}
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

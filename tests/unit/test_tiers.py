@@ -35,7 +35,7 @@ def test_tier_comes_from_the_latest_marker_or_the_directory(directory, markers, 
 
 def test_guide_lists_the_directories():
     guide = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (quick|release) \| ([`\w/, ]+) \|$", guide, re.MULTILINE)
+    rows = re.findall(r"^\| (quick|merge|release) \| (`[`\w/, ]+`)", guide, re.MULTILINE)
     listed = {f"tests/{name.strip('`')}/": tier for tier, names in rows for name in names.split(", ")}
     assert listed == DIRECTORIES
     assert [path for path in DIRECTORIES if not (ROOT / path).is_dir()] == []
