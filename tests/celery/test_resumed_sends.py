@@ -50,6 +50,16 @@ TASKS = """
     def scheduled():
         charge("scheduled")
         note("scheduled")
+
+    @app.task(bind=True)
+    def parent(self):
+        add.delay(1, 2)
+        add.apply_async((3, 4), add_to_parent=False)
+        group(add.s(1, 1), add.s(2, 2)).delay()
+        chain(add.s(1, 1), add.s(2)).delay()
+        chord([add.s(1, 1), add.s(2, 2)], add.si(5, 5)).delay()
+        note(" ".join(child.id for child in self.request.children))
+        charge("parent")
 """
 
 
@@ -76,3 +86,13 @@ def test_sends(project):
         "scheduled",
         "second try",
     ]
+
+
+def test_resumed_task_has_the_same_children(project):
+    create(project, TASKS, celery={"ISOLATION": "thread"})
+    call(project, "parent.delay()")
+    project.start_worker()
+    project.until(lambda: len(project.notes()) == 2)
+    first, second = (note.split() for note in project.notes())
+    task, group, chain, _chord_unlock, header = first
+    assert second == [task, group, chain, header]

@@ -40,7 +40,8 @@ def _record(method: Callable[..., Any], describe: Callable[..., running.Task]) -
         task = app.current_worker_task
         if task and options.get("task_id") == task.request.id:  # This is the running task's own retry.
             return send()
-        decode = partial(_decode, app, options.get("result_cls"))
+        parent = task if options.get("add_to_parent", True) else None
+        decode = partial(_decode, app, options.get("result_cls"), parent)
         with unrecorded():
             return caller.send_task_once(describe(self, *args, **options), send, _encode, decode)
 
@@ -78,9 +79,17 @@ def _encode(result: Any) -> str:
     return json.dumps(None if result is None else result.as_tuple(), default=str)
 
 
-def _decode(app: Celery, result_class: Callable[[str], Any] | None, text: str | None) -> Any:
+def _decode(app: Celery, result_class: Callable[[str], Any] | None, parent: Any, text: str | None) -> Any:
     if text is None:
         return app.AsyncResult("unsent")
     stored = json.loads(text)
     result = stored and result_from_tuple(stored, app)
+    if parent and stored:  # Celery lists a chain's first task or a chord's header in the sender's children.
+        parent.add_trail(_find_root(result))
     return result_class(result.id) if result_class else result  # A task can have its own result backend.
+
+
+def _find_root(result: Any) -> Any:
+    while result.parent is not None:
+        result = result.parent
+    return result
