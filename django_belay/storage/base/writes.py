@@ -101,12 +101,10 @@ class Enqueue(BaseWrite[list[Inserted]]):
         return [Inserted(job_id=pk, state=job.state, duplicate=duplicate) for pk, job in pairs]
 
     def run(self, storage: Any, now: datetime) -> Any:
-        if self.replaces is not None:
-            return [
-                storage.insert_replacement(self.jobs[0], self.ids[0], self.history, self.replaces, now=now)
-            ]
         if self.history is not None:
-            return [storage.insert_fork(self.jobs[0], self.ids[0], self.history, now=now)]
+            return [
+                storage.insert_fork(self.jobs[0], self.ids[0], self.history, replaces=self.replaces, now=now)
+            ]
         if self.workflow_id is not None:
             return storage.insert_members(self.jobs, self.ids, workflow_id=self.workflow_id, now=now)
         results = storage.insert_reserved(self.jobs, self.ids, now=now)

@@ -120,47 +120,33 @@ class InsertOperations(ReadOperations):
     @write(repeatable=True)
     @atomic("insert")
     def insert_fork(
-        self, txn: Transaction, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime
-    ) -> Inserted:
-        """Insert a job with a reserved ID and a step history."""
-        return _insert_fork(txn, job, job_id, steps)
-
-    @write(repeatable=True)
-    @atomic("insert")
-    def insert_replacement(
         self,
         txn: Transaction,
         job: NewJob,
         job_id: int,
         steps: Sequence[NewStep],
-        original_id: int,
         *,
+        replaces: int | None = None,
         now: datetime,
     ) -> Inserted:
-        """Like ``insert_fork()``, but also cancel the original and mark it as replaced."""
-        return _insert_fork(txn, job, job_id, steps, replaces=original_id)
-
-
-def _insert_fork(
-    txn: Transaction, job: NewJob, job_id: int, steps: Sequence[NewStep], *, replaces: int | None = None
-) -> Inserted:
-    inserted = Inserter(txn).add(job, job_id)
-    if job_id not in txn.rows:  # The request was resent.
+        """Insert a job with a reserved ID and a step history. Cancel and mark the job that it ``replaces``."""
+        inserted = Inserter(txn).add(job, job_id)
+        if job_id not in txn.rows:  # The request was resent.
+            return inserted
+        txn.force_extended = True
+        txn.rows[job_id]["started_at"] = txn.now_ms
+        add_steps(txn, job_id, steps)
+        link = replacement.find_link(job.meta, {step.name: step.value for step in steps}, replaces)
+        if link is None or not (link.needs_original or txn.has(link.original_id)):
+            return inserted
+        names = txn.memory.get_step_keys(link.original_id)
+        if link.needs_original:
+            link.check(txn.get(link.original_id)["state"], names)
+        if link.replaces:
+            apply_action(replacement.CANCEL, [link.original_id], txn)
+        marks = [NewStep(name=name, value=value) for name, value in link.get_marks(job_id).items()]
+        add_steps(txn, link.original_id, [mark for mark in marks if mark.name not in names])
         return inserted
-    txn.force_extended = True
-    txn.rows[job_id]["started_at"] = txn.now_ms
-    add_steps(txn, job_id, steps)
-    link = replacement.find_link(job.meta, {step.name: step.value for step in steps}, replaces)
-    if link is None or not (link.needs_original or txn.has(link.original_id)):
-        return inserted
-    names = txn.memory.get_step_keys(link.original_id)
-    if link.needs_original:
-        link.check(txn.get(link.original_id)["state"], names)
-    if link.replaces:
-        apply_action(replacement.CANCEL, [link.original_id], txn)
-    marks = [NewStep(name=name, value=value) for name, value in link.get_marks(job_id).items()]
-    add_steps(txn, link.original_id, [mark for mark in marks if mark.name not in names])
-    return inserted
 
 
 class Inserter:
