@@ -72,13 +72,57 @@ class ClaimMixin(BookmarkMixin):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         bookmarks: dict[str, Bookmark] = defaultdict(Bookmark) if from_start else self._bookmarks
+        lease = {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
         locked = None
         if limited_demand is not None:
-            lease = _lease_params(round_, now)
             locked = _LimitedClaim(
                 self.session, bookmarks, self.rotations, limited_demand, lease, from_start=from_start
             )
-        return _claim(self.session, bookmarks, acks, logs, round_, demands, limited, locked, now)
+        started = time.monotonic()
+        # The statement reports only job IDs, so it gets at most one ack per job.
+        positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
+        simple = [acks[index] for index in positions.values()]
+        takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
+        used = {queue: bookmarks[queue] for queue in takes}
+        begun = {queue: bookmarks[queue] for queue in limited}
+        for bookmark in (*used.values(), *begun.values()):
+            bookmark.begin_claim(now)
+        claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_get_marks(used)}
+        check = {"limited": list(limited), "now": now, **_get_marks(begun)} if limited else None
+
+        def operation(transaction: Transaction) -> list[Reply]:
+            if locked:
+                locked.lock(transaction)
+            return [
+                send_simple_acks(transaction, simple, logs, now=now) if simple else list,
+                transaction.send("claim", claim) if takes else list,
+                transaction.send("find_claimable", check) if check else list,
+                locked.send(transaction) if locked else list,
+            ]
+
+        try:
+            replies = atomically(self.session, operation, retry_lock_timeout=False)
+        except StorageError as error:
+            if not simple or (isinstance(error, Unavailable) and not (logs and isinstance(error, Contended))):
+                raise
+            simple = []  # An ack or a log may have been the cause.
+            replies = atomically(self.session, operation, retry_lock_timeout=False)
+        acked, claimed, checked, claimed_limited = replies
+        results: list[AckResult | None] = [None] * len(acks)
+        # Nobody is notified of the jobs that these release, because another claim follows.
+        for job_id, applied in read_simple_acks(self.session, acked(), poke=None, now=now).items():
+            results[positions[job_id]] = applied
+        jobs = _read_claim(claimed(), takes, used, now) if takes else []
+        claimable, entries = checked()[0] if check else ((), 0)
+        for queue in limited:
+            bookmarks[queue].add_scan(entries)
+            bookmarks[queue].advance({}, has_more=queue in claimable, now=now)
+        if locked:
+            jobs += locked.finish(claimed_limited())
+        duration_s = time.monotonic() - started
+        for queue in (*takes, *limited, *([locked.queue] if locked else ())):
+            bookmarks[queue].end_claim(duration_s)
+        return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
     def find_first_priority(self, queue: str, *, now: datetime) -> int | None:
         bookmark = self._bookmarks[queue]
@@ -122,69 +166,6 @@ def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms:
     transaction.send("lock_queue", {"queue_lock": queue_lock(queue), **timeout_params(wait_ms)})
     if limits.rate is not None and limits.rate.resource is not None:
         transaction.send("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
-
-
-def _claim(
-    session: Session,
-    bookmarks: dict[str, Bookmark],
-    acks: Sequence[Ack],
-    logs: Mapping[Lease, JSON] | None,
-    round_: ClaimRound,
-    demands: Sequence[Demand],
-    limited: Sequence[str],
-    locked: _LimitedClaim | None,
-    now: datetime,
-) -> tuple[list[AckResult | None], Claimed]:
-    started = time.monotonic()
-    # The statement reports only job IDs, so it gets at most one ack per job.
-    positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
-    simple = [acks[index] for index in positions.values()]
-    lease = _lease_params(round_, now)
-    takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
-    used = {queue: bookmarks[queue] for queue in takes}
-    begun = {queue: bookmarks[queue] for queue in limited}
-    for bookmark in (*used.values(), *begun.values()):
-        bookmark.begin_claim(now)
-    claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_get_marks(used)}
-    check = {"limited": list(limited), "now": now, **_get_marks(begun)} if limited else None
-
-    def operation(transaction: Transaction) -> list[Reply]:
-        if locked:
-            locked.lock(transaction)
-        return [
-            send_simple_acks(transaction, simple, logs, now=now) if simple else list,
-            transaction.send("claim", claim) if takes else list,
-            transaction.send("find_claimable", check) if check else list,
-            locked.send(transaction) if locked else list,
-        ]
-
-    try:
-        replies = atomically(session, operation, retry_lock_timeout=False)
-    except StorageError as error:
-        if not simple or (isinstance(error, Unavailable) and not (logs and isinstance(error, Contended))):
-            raise
-        simple = []  # An ack or a log may have been the cause.
-        replies = atomically(session, operation, retry_lock_timeout=False)
-    acked, claimed, checked, claimed_limited = replies
-    results: list[AckResult | None] = [None] * len(acks)
-    # Nobody is notified of the jobs that these release, because another claim follows.
-    for job_id, applied in read_simple_acks(session, acked(), poke=None, now=now).items():
-        results[positions[job_id]] = applied
-    jobs = _read_claim(claimed(), takes, used, now) if takes else []
-    claimable, entries = checked()[0] if check else ((), 0)
-    for queue in limited:
-        bookmarks[queue].add_scan(entries)
-        bookmarks[queue].advance({}, has_more=queue in claimable, now=now)
-    if locked:
-        jobs += locked.finish(claimed_limited())
-    duration_s = time.monotonic() - started
-    for queue in (*takes, *limited, *([locked.queue] if locked else ())):
-        bookmarks[queue].end_claim(duration_s)
-    return results, Claimed(jobs=jobs, claimable=tuple(claimable))
-
-
-def _lease_params(round_: ClaimRound, now: datetime) -> Params:
-    return {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
 
 
 def _get_marks(bookmarks: Mapping[str, Bookmark]) -> dict[str, Any]:
