@@ -23,7 +23,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.records.wait_record import wait_record
-from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
+from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, LimitedDemand, NewStep
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
@@ -277,13 +277,8 @@ def _limits(recording: Recording) -> None:
         partition=Partition(column="meta", key="tenant"),
     )
     clock.advance(1)
-    claimed = store.claim_limited(
-        recording.round(),
-        demand=Demand(queue="limited", take=5),
-        limits=limits,
-        local_limit=1,
-        now=clock.now(),
-    )
+    wanted = LimitedDemand(demand=Demand(queue="limited", take=5), limits=limits, local_limit=1)
+    claimed = store.claim_limited(recording.round(), wanted, now=clock.now())
     store.ack_group(
         [Ack(lease=Lease.from_job(job), outcome=Cancelled(reason="enough")) for job in claimed],
         now=clock.now(),

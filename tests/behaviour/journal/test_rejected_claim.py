@@ -9,7 +9,7 @@ import pytest
 
 from django_belay.contract.admission import Limits, Partition
 from django_belay.exceptions import JournalFull
-from django_belay.storage.base import ClaimRound, Demand
+from django_belay.storage.base import ClaimRound, Demand, LimitedDemand
 from django_belay.storage.journal.files import filesystem
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
@@ -45,8 +45,8 @@ def test_limited_claim_can_be_repeated_after_a_full_disk(
     round_ = ClaimRound(leased_by="n:1:1", lease_until=now + timedelta(minutes=1))
 
     def claim_limited() -> list[int]:
-        demand = Demand(queue="default", take=9)
-        jobs = journal_store.claim_limited(round_, demand=demand, limits=limits, local_limit=9, now=now)
+        wanted = LimitedDemand(demand=Demand(queue="default", take=9), limits=limits, local_limit=9)
+        jobs = journal_store.claim_limited(round_, wanted, now=now)
         return [job.id for job in jobs]
 
     full_disk = request.getfixturevalue("full_disk")

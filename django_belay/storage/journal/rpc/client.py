@@ -16,7 +16,6 @@ from itertools import compress
 from typing import Any, Final, Self
 
 from django_belay.contract.actions import Action, Cancel
-from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Frozen, Retried
@@ -29,6 +28,7 @@ from django_belay.storage.base import (
     Controlled,
     Demand,
     Inserted,
+    LimitedDemand,
     Listener,
     Renewal,
 )
@@ -208,10 +208,8 @@ class RemoteStore(_Forwarder):
         self._held_leases.add(claimed.jobs)
         return results, claimed
 
-    def claim_limited(
-        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
-    ) -> list[Job]:
-        jobs = super().claim_limited(round_, demand=demand, limits=limits, local_limit=local_limit, now=now)
+    def claim_limited(self, round_: ClaimRound, wanted: LimitedDemand, *, now: datetime) -> list[Job]:
+        jobs = super().claim_limited(round_, wanted, now=now)
         self._held_leases.add(jobs)
         return jobs
 

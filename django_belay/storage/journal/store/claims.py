@@ -111,16 +111,8 @@ class ClaimOperations(Operations):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         results, claimed = self._ack_and_claim(acks, logs, round_, demands, limited, now)
-        if wanted := limited_demand:
-            claimed.jobs.extend(
-                self.claim_limited(
-                    round_,
-                    demand=wanted.demand,
-                    limits=wanted.limits,
-                    local_limit=wanted.local_limit,
-                    now=now,
-                )
-            )
+        if limited_demand:
+            claimed.jobs.extend(self.claim_limited(round_, limited_demand, now=now))
         return results, claimed
 
     def _ack_and_claim(
@@ -185,15 +177,9 @@ class ClaimOperations(Operations):
     @write(repeatable=True)
     @atomic("claim")
     def claim_limited(
-        self,
-        txn: Transaction,
-        round_: ClaimRound,
-        *,
-        demand: Demand,
-        limits: Limits,
-        local_limit: int,
-        now: datetime,
+        self, txn: Transaction, round_: ClaimRound, wanted: LimitedDemand, *, now: datetime
     ) -> list[Job]:
+        demand, limits = wanted.demand, wanted.limits
         rate, partition = limits.rate, limits.partition
         count_spent = build_rate_usage(txn, demand.queue, rate)
         is_counted = partition is not None or limits.queue_limit is not None
@@ -207,7 +193,7 @@ class ClaimOperations(Operations):
             partition,
             fair=limits.fair and partition is not None,
             running=running if partition else (),
-            get_room=partial(_get_key_room, limits, local_limit, count_spent),
+            get_room=partial(_get_key_room, limits, wanted.local_limit, count_spent),
         )
         jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
         if rate is not None:
