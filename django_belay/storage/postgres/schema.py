@@ -204,15 +204,11 @@ def _pending_index(connection: Connection, name: str, text: str, note: str = "")
         "SELECT (SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(%(name)s::text))"
     )
     (is_valid,) = _fetch_one(connection, query, name=name)
-    if is_valid is None:
-        return [MigrationStep(title=f"own index {name}{note}", script=text, index=name)]
     if is_valid:
         return []
-    return [
-        MigrationStep(
-            title=f"own index {name}{note} (invalid: again)", script=text, index=name, is_invalid=True
-        )
-    ]
+    is_invalid = is_valid is not None
+    title = f"own index {name}{note}{' (invalid: again)' if is_invalid else ''}"
+    return [MigrationStep(title=title, script=text, index=name, is_invalid=is_invalid)]
 
 
 def _has_options(connection: Connection, table: str, text: str) -> bool:
