@@ -3,7 +3,7 @@
 Settlement is planned before the job rows are locked, to determine which rows to lock, and confirmed after.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import lru_cache
@@ -15,7 +15,7 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.exceptions import Contended
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Reply, Rows, Run, Transaction
+from django_belay.storage.postgres.session import Reply, Rows, Transaction
 
 
 @dataclass(slots=True)
@@ -96,7 +96,8 @@ def plan_settlement(
         read_in_full |= read_in_part
         loaded = _MemberSet()
     if read_in_full:
-        loaded.add(_read_members(transaction.run, sorted(read_in_full), reheld))
+        params = {"workflow_ids": sorted(read_in_full), "reheld": reheld}
+        loaded.add(transaction.run("workflow_members", params))
     return SettlementPlan(written, loaded.members, loaded.parents, _settle(loaded.members, written))
 
 
@@ -180,10 +181,6 @@ def _read_affected(
             return loaded
         finished = finished | dict.fromkeys(doomed, "cancelled")
     return None
-
-
-def _read_members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> Rows:
-    return run("workflow_members", {"workflow_ids": list(workflow_ids), "reheld": list(reheld)})
 
 
 def _settle(workflows: Mapping[str, Mapping[int, Member]], written: Mapping[int, State]) -> Settlement:
