@@ -74,11 +74,13 @@ def send_grouped[R](
                 else:
                     results[index] = result
         except Exception as error:
-            timeouts += _is_timeout(error)
+            is_timeout = isinstance(error, StatementTimeout)
+            timeouts += is_timeout
+            may_be_lock = is_timeout and timeouts < MAX_TIMEOUTS
             parts = group_by(group, get_locks)
-            if is_outage(error) and not (len(group) > 1 and _is_timeout(error) and timeouts < MAX_TIMEOUTS):
+            if is_outage(error) and not (len(group) > 1 and may_be_lock):
                 failures.update(dict.fromkeys(group, error))
-                outage = None if _is_timeout(error) and timeouts < MAX_TIMEOUTS else error
+                outage = None if may_be_lock else error
             elif isinstance(error, GroupContended) and len(parts) == 1:
                 failures.update(dict.fromkeys(group, error))
             elif len(group) == 1:
@@ -93,7 +95,3 @@ def send_grouped[R](
 def is_outage(error: Exception) -> bool:
     """Return whether the server is unavailable, as opposed to a lock being held."""
     return isinstance(error, Unavailable) and not isinstance(error, Contended)
-
-
-def _is_timeout(error: Exception) -> bool:
-    return isinstance(error, StatementTimeout)
