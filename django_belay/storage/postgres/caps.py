@@ -1,12 +1,12 @@
 """The usage and the amounts of caps, in ``belay_x_usage``."""
 
-from dataclasses import fields
 from datetime import datetime
 
 from django_belay.records.quotas import CapUsage, LimitKey
 from django_belay.records.reserved import LINE_SCOPE
 from django_belay.records.step_limits import StepLimit
 from django_belay.records.step_lines import LineState
+from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.step_lines import StepLineMixin
 
 
@@ -14,9 +14,7 @@ class CapMixin(StepLineMixin):
     def list_cap_usage(self, cap: StepLimit, period: str, *, limit: int | None = None) -> list[CapUsage]:
         params = {"name": cap.name, "period": period, "is_usd": cap.quotas[0].unit == "usd", "limit": limit}
         params |= {"first_hash": cap.key_hash, "last_hash": cap.key_hash or "~"}
-        names = [field.name for field in fields(CapUsage)]
-        rows = self.session.run("list_cap_usage", params)
-        return [CapUsage(**dict(zip(names, row, strict=True))) for row in rows]
+        return [from_row(CapUsage, row) for row in self.session.run("list_cap_usage", params)]
 
     def put_cap(self, key: LimitKey, *, usd_micros: int | None, tokens: int | None, now: datetime) -> None:
         name = "restore_cap" if usd_micros is None and tokens is None else "put_cap"
