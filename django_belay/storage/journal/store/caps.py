@@ -30,11 +30,10 @@ class CapOperations(Operations):
     def put_cap(
         self, txn: Transaction, key: LimitKey, *, usd_micros: int | None, tokens: int | None, now: datetime
     ) -> None:
-        name = usage_key(key.name, OWN_AMOUNT, key.key_hash)
         if usd_micros is not None or tokens is not None:
             _put(txn, key, OWN_AMOUNT, usd_micros=usd_micros, tokens=tokens)
-        elif txn.table_row("usage", name):
-            txn.drop("usage", name)
+        else:
+            txn.discard("usage", usage_key(key.name, OWN_AMOUNT, key.key_hash))
         _recheck_line(txn, key)
 
     @atomic("debit_rate")

@@ -50,7 +50,6 @@ from .erasure import erase, list_copies
 from .inboxes import list_links
 from .operations import Operations, atomic, locked
 from .row import Row, check_numbers, row_to_job
-from .signals import delete_signal
 from .steps import to_run_status, to_step
 from .timestamps import to_datetime
 from .transaction import Transaction
@@ -241,7 +240,7 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
     )
     transitions.change(txn, row, action.get_changes(job, txn.now))
     if isinstance(action, Cancel):
-        delete_signal(txn, RETRYING_SCOPE, str(row["id"]))
+        transitions.delete_signal(txn, RETRYING_SCOPE, str(row["id"]))
     if isinstance(action, Unfreeze):
         _note_unfrozen(txn.edit(row), txn.now_ms)
     if isinstance(action, Retry):

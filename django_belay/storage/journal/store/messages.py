@@ -10,10 +10,10 @@ from django_belay.storage.base import Inserted, NewStep
 from .inboxes import find_last_job, list_records
 from .insert import Inserter
 from .operations import atomic, locked
-from .signals import SignalOperations, delete_signal, is_running
+from .signals import SignalOperations, is_running
 from .steps import add_steps
 from .transaction import Transaction
-from .transitions import deliver, signal_key, write_signal
+from .transitions import delete_signal, deliver, signal_key, write_signal
 
 
 class MessageOperations(SignalOperations):

@@ -24,7 +24,7 @@ from .claims import add_to_counter, build_rate_usage
 from .memory import rate_key
 from .operations import Operations, atomic, locked
 from .transaction import Transaction
-from .transitions import signal_key, write_signal
+from .transitions import delete_signal, signal_key, write_signal
 
 
 class RateOperations(Operations):
@@ -82,9 +82,9 @@ class RateOperations(Operations):
     ) -> list[str]:
         for debit in debits:
             add_to_counter(txn, *debit)
-        for key in (signal_key(limit.hold_scope, hold) for limit in limits if limit.has_holds):
-            if txn.table_row("signals", key):
-                txn.drop("signals", key)
+        for limit in limits:
+            if limit.has_holds:
+                delete_signal(txn, limit.hold_scope, hold)
         return [limit.identity for limit in limits if _find_payload(txn, LINE_SCOPE, limit.identity)]
 
     @atomic("debit_rate")

@@ -13,7 +13,7 @@ from django_belay.utils.log import get_logger
 from .memory import Memory
 from .row import Row, row_to_job
 from .transaction import Transaction
-from .transitions import change, signal_key, write_signal
+from .transitions import change, delete_signal, signal_key, write_signal
 
 logger = get_logger("django_belay.journal")
 
@@ -65,8 +65,7 @@ def release_keys(keys: Iterable[str], txn: Transaction) -> None:
 
 
 def remove_mark(txn: Transaction, job_id: int) -> None:
-    if _find_mark(txn, job_id):
-        txn.drop("signals", signal_key(RESTORED_SCOPE, str(job_id)))
+    delete_signal(txn, RESTORED_SCOPE, str(job_id))
 
 
 def _find_mark(txn: Transaction, job_id: int) -> dict[str, Any] | None:

@@ -72,10 +72,7 @@ class RuntimeOperations(Operations):
     @atomic("delete_cron")
     def delete_cron(self, txn: Transaction, name: str) -> bool:
         """Delete a schedule and return whether it existed."""
-        if txn.table_row("crons", name) is None:
-            return False
-        txn.drop("crons", name)
-        return True
+        return txn.discard("crons", name)
 
     @locked
     def list_crons(self, txn: Transaction) -> list[CronRow]:

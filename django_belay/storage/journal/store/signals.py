@@ -120,7 +120,7 @@ class SignalOperations(StepOperations):
         existed = False
         for one in dict.fromkeys([scope, to_public_scope(scope)]):
             if sent_at is None or self.find_signal([one], name, newer_than=sent_at) is None:
-                existed |= delete_signal(txn, one, name)
+                existed |= transitions.delete_signal(txn, one, name)
         return existed
 
     @atomic("put_signal")
@@ -131,7 +131,7 @@ class SignalOperations(StepOperations):
 
     @atomic("clear_signal")
     def clear_marks(self, txn: Transaction, scope: str, job_ids: Sequence[int]) -> list[int]:
-        return [job_id for job_id in job_ids if delete_signal(txn, scope, str(job_id))]
+        return [job_id for job_id in job_ids if transitions.delete_signal(txn, scope, str(job_id))]
 
     @atomic("clear_signal")
     def clear_signal_in_run(
@@ -211,15 +211,6 @@ def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
 def is_running(txn: Transaction, lease: Lease) -> bool:
     row = txn.indexes.open.get(lease.job_id)
     return row is not None and to_run_status(row).is_held_by(lease)
-
-
-def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
-    """Delete a signal and return whether it existed."""
-    key = transitions.signal_key(scope, name)
-    if txn.table_row("signals", key) is None:
-        return False
-    txn.drop("signals", key)
-    return True
 
 
 def _is_needed(txn: Transaction, key: str) -> bool:

@@ -130,6 +130,12 @@ class Transaction:
         """Delete an existing row from an extension table."""
         self.tables[table][key] = None
 
+    def discard(self, table: str, key: str) -> bool:
+        """Delete a row from an extension table if it exists, and return whether it did."""
+        if exists := self.table_row(table, key) is not None:
+            self.drop(table, key)
+        return exists
+
     def table(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield every ``(key, row)`` of an extension table in key order. Use this only for small tables."""
         changed = self.tables.get(table, {})

@@ -85,6 +85,11 @@ def write_signal(txn: Transaction, scope: str, name: str, payload: JSON) -> None
     txn.put("signals", signal_key(scope, name), row)
 
 
+def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
+    """Delete a signal and return whether it existed."""
+    return txn.discard("signals", signal_key(scope, name))
+
+
 def deliver(txn: Transaction, scope: str, name: str, payload: JSON) -> list[int]:
     """Write a signal, wake the jobs that await it, and return their IDs (§8.1)."""
     write_signal(txn, scope, name, payload)
