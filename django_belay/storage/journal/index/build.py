@@ -2,7 +2,7 @@
 
 from array import array
 from collections.abc import Callable
-from itertools import islice
+from itertools import batched
 from typing import Final
 
 from django_belay.storage.journal.store.store import JournalStore
@@ -33,15 +33,13 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
     with store.journal.lock:
         newest_first = memory.list_ids()
     # Insert in ascending ID order to fill SQLite's pages.
-    job_ids = reversed(array("Q", newest_first))
-    while chunk_ids := list(islice(job_ids, CHUNK)):
+    for chunk_ids in batched(reversed(array("Q", newest_first)), CHUNK, strict=False):
         with store.journal.lock:
             jobs = {job_id: memory.find(job_id) for job_id in chunk_ids}
         file.write({job_id: row for job_id, row in jobs.items() if row is not None}, {})
         between_chunks()
     for table in TABLES:
-        keys = memory.state.keys_at({}, table)
-        while chunk := list(islice(keys, TABLE_CHUNK)):
+        for chunk in batched(memory.state.keys_at({}, table), TABLE_CHUNK, strict=False):
             with store.journal.lock:
                 rows = {key: row for key in chunk if (row := find_table_row(store, table, key)) is not None}
             file.write({}, {table: rows})

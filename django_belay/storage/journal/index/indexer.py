@@ -8,7 +8,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from itertools import islice
+from itertools import batched
 from pathlib import Path
 from typing import Final
 
@@ -305,19 +305,17 @@ class Indexer:
 
     def _iter_changes(self, batch: PendingChanges) -> Iterator[tuple[JobChanges, TableChanges]]:
         """Yield pending changes in chunks, reading rows that were not buffered from the store."""
-        jobs = iter(batch.jobs.items())
-        while chunk := dict(islice(jobs, CHUNK * 4)):
+        for items in batched(batch.jobs.items(), CHUNK * 4, strict=False):
+            chunk = dict(items)
             reread_ids = [job_id for job_id, row in chunk.items() if row is REREAD]
-            for start in range(0, len(reread_ids), CHUNK):
+            for job_ids in batched(reread_ids, CHUNK, strict=False):
                 with self._store.journal.lock:
-                    chunk |= {
-                        job_id: self._store.memory.find(job_id)
-                        for job_id in reread_ids[start : start + CHUNK]
-                    }
+                    chunk |= {job_id: self._store.memory.find(job_id) for job_id in job_ids}
             yield chunk, {}
         for table, rows in batch.tables.items():
-            keys = iter(sorted(rows))  # This order reads each job's history only once.
-            while changed := {key: rows[key] for key in islice(keys, TABLE_CHUNK)}:
+            # This order reads each job's history only once.
+            for keys in batched(sorted(rows), TABLE_CHUNK, strict=False):
+                changed = {key: rows[key] for key in keys}
                 if reread := [key for key, row in changed.items() if row is REREAD]:
                     with self._store.journal.lock:
                         changed |= {key: find_table_row(self._store, table, key) for key in reread}
