@@ -27,31 +27,3 @@ from .graph import views as graph
 from .overview import caps, step_rates
 from .overview import views as overview
 from .workflow_list import views as workflow_list
-
-__all__ = [
-    "ActionForm",
-    "ActionRun",
-    "QueueInfo",
-    "Schedule",
-    "actions",
-    "approvals",
-    "caps",
-    "changelist",
-    "charts",
-    "cron",
-    "definitions",
-    "detail",
-    "enqueue",
-    "error_display",
-    "failures",
-    "graph",
-    "history",
-    "job_query",
-    "object_actions",
-    "overview",
-    "payload",
-    "queue",
-    "step_rates",
-    "tabs",
-    "workflow_list",
-]
