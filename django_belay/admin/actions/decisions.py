@@ -13,8 +13,8 @@ from django_belay.contract.names import spawn_step
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step
-from django_belay.records import reserved
 from django_belay.records.messages import CONTINUED, get_first_id, read_link
+from django_belay.records.replacement import find_original_id
 from django_belay.records.reserved import ANSWER
 
 #: Limits on the jobs that are read one by one, and on those that are searched together.
@@ -39,7 +39,7 @@ def find_decided_predecessor(job: JobRow) -> int | None:
             if state != "succeeded":  # It may not have asked yet.
                 return dependency_id
             earlier.append(dependency_id)
-        origin_id = _get_origin(row)
+        origin_id = find_original_id(row.meta)
         for pk in filter(None, (row.parent_id, read_link(row)[1], origin_id)):
             if len(rows) > MAX_PREDECESSORS:
                 return pk
@@ -56,13 +56,6 @@ def find_decided_predecessor(job: JobRow) -> int | None:
                     break
                 earlier += children
     return min(_filter_decided(earlier), default=None)
-
-
-def _get_origin(job: JobRow) -> int | None:
-    match job.meta:
-        case {reserved.ORIGIN_KEY: {"job": int(origin_id)}}:
-            return origin_id
-    return None
 
 
 def _get_children(step: StepRow) -> list[int]:

@@ -31,6 +31,7 @@ from django_belay.models import Job, Step
 from django_belay.records import reserved
 from django_belay.records.cleanup import COMPENSATING, Cancellation, is_abort_step
 from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
+from django_belay.records.replacement import find_original_id
 from django_belay.records.tags import get_tags, select_values
 
 from .queries import PAYLOADS, HistoryPage
@@ -82,9 +83,9 @@ def get_summary(facts: JobFacts, history: HistoryPage, urls: JobUrls) -> list[tu
         rows.append((_("Deadline"), format_timestamp(facts.deadline, now)))
     if job.parent_id is not None:
         rows.append((_("Parent"), _parent(job.parent_id, urls)))
-    match None if "meta" in job.get_deferred_fields() else job.meta:
-        case {reserved.ORIGIN_KEY: {"job": int(origin)}}:
-            rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
+    origin = None if "meta" in job.get_deferred_fields() else find_original_id(job.meta)
+    if origin is not None:
+        rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
     if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
         rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))
     elif job.state != "succeeded" and job.started_at is not None:
