@@ -1,7 +1,7 @@
 """Check every unfinished job and pending compensation against the current code, for ``belay_replay --unfinished``."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -29,9 +29,9 @@ from django_belay.exceptions import (
 from django_belay.records.cleanup import Cancellation, is_compensating
 from django_belay.records.reserved import CLEANUP
 from django_belay.storage.base import JobFilter
+from django_belay.storage.base.reads import iter_jobs
 from django_belay.utils.masking import mask_secrets
 
-PAGE_SIZE: Final = 200
 #: The number of job IDs that a line of the text report shows.
 MAX_EXAMPLES: Final = 5
 #: The number of jobs to read that were aborted while no sweeper was running, and so have no cleanup job yet.
@@ -98,7 +98,7 @@ class ReleaseCheck:
         unfinished = reach.narrow(JobFilter(states=INCOMPLETE))
         kinds = list(dict.fromkeys([*kinds, *(CLEANUP + kind.removeprefix(CLEANUP) for kind in kinds)]))
         for jobs in [replace(unfinished, kind=kind) for kind in kinds] or [unfinished]:
-            for job in self._iter_jobs(jobs):
+            for job in iter_jobs(self._services.storage, jobs):
                 if is_compensating(job) and (difference := self._check_cleanup(job)):
                     self._count(job, difference)
                 elif job.started_at is None:
@@ -130,11 +130,6 @@ class ReleaseCheck:
         with suppress(PayloadErased):
             return check_compensations(job, records, self._services)
         return None
-
-    def _iter_jobs(self, jobs: JobFilter) -> Iterator[Job]:
-        while page := self._services.storage.list_jobs(jobs, limit=PAGE_SIZE):
-            yield from page
-            jobs = replace(jobs, before_id=page[-1].id)
 
     def _check(self, listed: Job) -> None:
         """Replay a job. If a worker moved it on meanwhile, a difference means nothing, so replay it again."""

@@ -134,7 +134,7 @@ def test_other_argument_of_the_only_step_of_a_retrying_job():
 
 
 def test_text_report_pages_and_progress(monkeypatch):
-    monkeypatch.setattr(release_check, "PAGE_SIZE", 2)
+    monkeypatch.setattr("django_belay.storage.base.reads.BATCH", 2)
     monkeypatch.setattr(release_check, "MAX_EXAMPLES", 2)
     monkeypatch.setattr(belay_replay, "PROGRESS_INTERVAL_S", 0)
     assert run()[:2] == (0, "There are no jobs to replay.\n")
