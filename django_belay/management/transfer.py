@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from datetime import timedelta
-from itertools import groupby, islice
+from itertools import batched, groupby
 from pathlib import Path
 from typing import Final
 
@@ -75,9 +75,8 @@ def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
                 f"The imported row counts {imported} do not match those in {path}: {counts}. "
                 "Stop all processes that use the storage, and import into a new database or journal."
             )
-        records = iter(orders.list_records())
-        while batch := list(islice(records, BATCH_SIZE)):
-            target.load("steps", batch, now=now)
+        for batch in batched(orders.list_records(), BATCH_SIZE, strict=False):
+            target.load("steps", list(batch), now=now)
     sys.stderr.writelines(f"{conflict}\n" for conflict in conflicts)
     return {**counts, "conflicts": len(conflicts)} if conflicts else counts
 
@@ -99,9 +98,8 @@ def _pause_external(crons: list[Row]) -> list[str]:
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
     """Yield the file's rows in batches, each from a single table."""
     for table, pairs in groupby(transfer_file.read_rows(path), key=lambda pair: pair[0]):
-        rows = (row for _, row in pairs)
-        while batch := list(islice(rows, BATCH_SIZE)):
-            yield table, batch
+        for batch in batched(pairs, BATCH_SIZE, strict=False):
+            yield table, [row for _, row in batch]
 
 
 def _check_not_in_use(storage: Transferable) -> None:
