@@ -62,10 +62,11 @@ def _read_histories(jobs: Any, ids: Sequence[int], before: datetime) -> Iterator
         )
     )
     for job_id, records in groupby(rows, itemgetter(0)):
-        yield job_id, list(starmap(_to_row, records))
+        yield job_id, list(starmap(to_record, records))
 
 
-def _to_row(job_id: int, seq: int, name: str, at: datetime, value: bytes | None) -> StepRow:
+def to_record(job_id: int, seq: int, name: str, at: datetime, value: bytes | None) -> StepRow:
+    """Return a record without its cost. A value that was not loaded becomes null."""
     data = bytes(value or b"null")
     return StepRow(
         job_id=job_id, seq=seq, name=name, value=data, usd_micros=0, tokens=0, inserted_at=to_utc(at)

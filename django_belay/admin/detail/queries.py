@@ -23,9 +23,9 @@ from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.encryption import remember_keys
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import read_scopes
 from django_belay.explanation.facts import JobFacts, starts_with
+from django_belay.explanation.old_keys import to_record
 from django_belay.explanation.states import read_most_urgent
 from django_belay.explanation.values import MAX_BYTES, MAX_INTERNAL_BYTES
 from django_belay.fields import StoredJSONField
@@ -147,16 +147,7 @@ def read_history_page(facts: JobFacts, *, back: int, events_before: int | None) 
 def _compensations(job_id: int) -> list[str]:
     steps = _with_value(Step.objects.filter(job_id=job_id), starts_with((ABORT, TO_RUN))).order_by("seq")
     records = [
-        StepRow(
-            job_id=job_id,
-            seq=0,
-            name=name,
-            value=bytes(value or b"null"),
-            usd_micros=0,
-            tokens=0,
-            inserted_at=None,
-        )
-        for name, value in steps.values_list("name", "content")
+        to_record(*row) for row in steps.values_list("job_id", "seq", "name", "inserted_at", "content")
     ]
     return [get_step_name(call.name) for call in list_owned(records)]
 
