@@ -82,7 +82,7 @@ def _render_graph(
     if diagram is None:
         rows = [_row(job, dependencies, now, is_tree) for job in jobs[:MAX_ROWS]]
     else:
-        rows = list(_rows_by_box(model_admin, visible, diagram, dependencies, now, is_tree))
+        rows = list(_rows_by_box(visible, diagram, dependencies, now, is_tree))
     failed = [job for job in jobs if job.state == "failed"]
     hidden = len(jobs) - sum(len(node.jobs) for node in visible.nodes)
     has_tab = model_admin.admin_site.is_registered(WorkflowList)
@@ -111,12 +111,7 @@ def _render_graph(
 
 
 def _rows_by_box(
-    model_admin: JobAdmin,
-    visible: JobGraph,
-    diagram: Diagram,
-    dependencies: DependencyNames,
-    now: datetime,
-    is_tree: bool,
+    visible: JobGraph, diagram: Diagram, dependencies: DependencyNames, now: datetime, is_tree: bool
 ) -> Iterator[dict[str, Any]]:
     """Yield table rows in diagram order, limiting the rows for each group of similar jobs."""
     nodes = {node.key: node for node in visible.nodes}
