@@ -21,7 +21,7 @@ from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.job import Lease, NewJob
 from django_belay.exceptions import JournalLocked, StorageError
 from django_belay.records.retention import RetentionPolicy
-from django_belay.storage.base import ClaimRound, Demand, JobFilter
+from django_belay.storage.base import ClaimRound, Demand, JobFilter, LimitedDemand
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.definition import define_job
@@ -293,8 +293,8 @@ def test_job_keeps_its_place_under_a_limit_until_it_can_be_reclaimed(tmp_path, p
 
     def claim(owner, now):
         round_ = ClaimRound(leased_by="n:1:1", lease_until=now + OPTIONS.lease_ttl)
-        demand = Demand(queue="default", take=1)
-        return owner.storage.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=now)
+        wanted = LimitedDemand(demand=Demand(queue="default", take=1), limits=limits, local_limit=1)
+        return owner.storage.claim_limited(round_, wanted, now=now)
 
     with Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
         owner.storage.insert_jobs([NewJob(kind="k")] * 2, now=NOW)
