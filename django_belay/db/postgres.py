@@ -40,10 +40,9 @@ from django_belay.records.reserved import SUCCESSION_KEY
 from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.postgres import schema
-from django_belay.storage.postgres.connect import ConnectionSource
+from django_belay.storage.postgres.connect import ConnectionSource, is_pooled
 from django_belay.storage.postgres.fork import insert_fork
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
-from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rollups import PostgresRollups
 from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.serializable import BlindWriter

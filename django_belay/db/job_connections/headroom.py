@@ -15,7 +15,7 @@ from django_belay.db.job_connections.postgres import is_server_full
 from django_belay.db.job_connections.reports import Reports
 from django_belay.db.job_connections.room import MINIMUM, Room
 from django_belay.storage.postgres.capacity import read_backends
-from django_belay.storage.postgres.pooler import is_pooled
+from django_belay.storage.postgres.connect import is_pooled
 
 #: How often to count while jobs wait, while they overlap, and while they run one at a time.
 WAITING_INTERVAL_S, BUSY_INTERVAL_S, QUIET_INTERVAL_S = 1.0, 3.0, 30.0

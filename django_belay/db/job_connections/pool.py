@@ -30,7 +30,7 @@ from django_belay.db.job_connections.room import LAST_CONNECTIONS, Room
 from django_belay.engine.loop import Loop
 from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.capacity import read_limits
-from django_belay.storage.postgres.pooler import is_pooled
+from django_belay.storage.postgres.connect import is_pooled
 from django_belay.storage.postgres.statements import statement
 
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.

@@ -1,4 +1,4 @@
-"""Open the storage's own connections: for the worker's pool, LISTEN and the migration lock."""
+"""Open the storage's own connections: for the worker's pool, LISTEN and the migration lock. Detect poolers."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
@@ -41,6 +41,16 @@ def connect(source: ConnectionSource, *, application_name: str, timeout_s: float
     connection.autocommit = True
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
+
+
+def is_pooled(connection: psycopg.Connection[Any]) -> bool:
+    """Return whether the connection goes through a pooler, using one round trip.
+
+    A pooler reports a made-up backend PID at connection time, which differs from ``pg_backend_pid()``.
+    Transaction pooling does not preserve session state, which breaks prepared statements and LISTEN.
+    """
+    [(pid,)] = connection.execute("SELECT pg_catalog.pg_backend_pid()", prepare=False).fetchall()
+    return bool(pid != connection.info.backend_pid)
 
 
 def _defaults(application_name: str, timeout_s: float) -> dict[str, Any]:

@@ -10,8 +10,7 @@ import psycopg
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.names import channel
 from django_belay.contract.notification import Notification, decode_notification
-from django_belay.storage.postgres.connect import ConnectionSource, connect
-from django_belay.storage.postgres.pooler import is_pooled
+from django_belay.storage.postgres.connect import ConnectionSource, connect, is_pooled
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.notify")

@@ -18,10 +18,9 @@ from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
 from django_belay.storage.postgres.capacity import read_limits
-from django_belay.storage.postgres.connect import ConnectionSource, connect
+from django_belay.storage.postgres.connect import ConnectionSource, connect, is_pooled
 from django_belay.storage.postgres.pipeline import PipelinedTransaction
 from django_belay.storage.postgres.pool_logging import POOL_NAME, hide_own_records
-from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import (
     Params,

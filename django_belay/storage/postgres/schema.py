@@ -15,9 +15,8 @@ import psycopg
 from django_belay.contract.admission import Partition
 from django_belay.exceptions import ContractTooNew, SchemaError, SchemaMissing, SchemaTooOld, Unavailable
 from django_belay.storage.postgres import tags as tag_indexes
-from django_belay.storage.postgres.connect import ConnectionSource, connect
+from django_belay.storage.postgres.connect import ConnectionSource, connect, is_pooled
 from django_belay.storage.postgres.partition import index_name, index_script
-from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.timeouts import (
     execute_through_pooler,
