@@ -20,8 +20,7 @@ from django_belay.db.outbox import table
 from django_belay.db.outbox.steps import NEEDS_OUTBOX
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
-from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.trust import ROOT, is_trusted
+from django_belay.storage.journal.rpc.directory import ROOT, JournalDirectory, is_trusted
 from django_belay.utils.masking import mask_secrets
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'

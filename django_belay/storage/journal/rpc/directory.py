@@ -36,8 +36,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
 from django_belay.storage.journal.store.ids import IDS_PER_S
 
-from .trust import ROOT, is_trusted
-
+ROOT: Final = 0
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
 #: The errors of :meth:`JournalDirectory.connect` when no process is listening.
@@ -450,6 +449,14 @@ class _Lock:
     def close(self) -> None:
         forked.unregister_fd(self.fd)
         os.close(self.fd)
+
+
+def is_trusted(uid: int | None) -> bool:
+    """Return whether ``uid`` is the current user, root or unknown.
+
+    On platforms that don't report the user, only file permissions restrict access.
+    """
+    return uid in (files.user_id(), ROOT, None)
 
 
 def _is_held(path: Path) -> bool:

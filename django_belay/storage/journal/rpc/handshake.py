@@ -11,7 +11,7 @@ from django_belay._version import __version__
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.store.memory import Profile
 
-from .trust import is_trusted
+from .directory import is_trusted
 
 #: A client and an owner must run the same version, so the operations may change freely while this stays the same.
 #: Releases before 2.0 compare only this number, which is 4 or less for them.
