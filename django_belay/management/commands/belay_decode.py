@@ -37,10 +37,8 @@ class Command(PrintingCommand):
             details = {"reason": value.reason, "bytes": len(value.data), "hex": value.data.hex()}
             text = _("Cannot show this %(bytes)d-byte value as JSON: %(reason)s\n%(hex)s") % details
             self.write(text, {"encoding": encoding, "opaque": details})
-        elif self.format == "json":
-            self.stdout.write(dump({"encoding": encoding, "value": value}))
         else:
-            self.stdout.write(dump(value, indent=2))
+            self.write(dump(value, indent=2), {"encoding": encoding, "value": value})
 
 
 def _read(file: str | None, hexadecimal: str | None) -> bytes:
