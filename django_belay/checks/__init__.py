@@ -70,7 +70,10 @@ def check_belay(databases: Collection[str] | None = None, **_: Any) -> list[chec
         messages += _check_leftover_journals()
         messages += _drivers.check_psycopg()
     if config.journal is not None:
-        messages += _check_journal(config.journal, is_default=config.is_default_journal)
+        from django_belay.checks._journal import check_journal
+
+        messages += check_journal(config.journal, is_default=config.is_default_journal)
+        messages += _check_journal_index(config.journal)
     messages += _check_sqlite_transactions(config)
     messages += _drivers.check_isolation_levels()
     messages += _check_exception_paths(config)
@@ -132,13 +135,6 @@ def check_discovery(**_: Any) -> list[checks.CheckMessage]:
     if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
         import_module(urlconf)  # registers the jobs that views import; checks run in any order
     return list(_check_undiscovered(conf.get_for_checks()))
-
-
-def _check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
-    from django_belay.checks._journal import check_journal
-
-    yield from check_journal(journal, is_default=is_default)
-    yield from _check_journal_index(journal)
 
 
 def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
