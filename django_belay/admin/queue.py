@@ -23,11 +23,10 @@ from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
-from django_belay.engine.processes.liveness import get_worker_status
 from django_belay.explanation.times import format_relative
 from django_belay.models import Job, JobState
 from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
-from django_belay.problems.metrics import Worker, read_queue
+from django_belay.problems.metrics import read_queue, read_workers
 from django_belay.problems.obstacles import describe_obstacles
 from django_belay.problems.step_rates import read_usage
 from django_belay.queries.keys import COUNTS, find_busiest_keys
@@ -352,10 +351,9 @@ def _save(info: QueueInfo, form: QueueForm) -> Result:
 def _describe_fixed_limits(name: str) -> list[str]:
     """Name the workers whose command line sets the queue's concurrency."""
     nodes, now = defaultdict[int, set[str]](set), conf.clock().now()
-    for node in storage_for_client().storage.list_nodes():
-        worker = Worker(node=node, status=get_worker_status(node, now=now))
+    for worker in read_workers(storage_for_client().storage, now):
         if worker.status in ("working", "stuck") and name in worker.fixed_limits:
-            nodes[worker.fixed_limits[name]].add(node.node)
+            nodes[worker.fixed_limits[name]].add(worker.node.node)
     text = gettext("Workers on %(nodes)s ignore this concurrency, because they were started with %(option)s.")
     return [
         sanitize(text % {"nodes": ", ".join(sorted(nodes[limit])), "option": f"--queue {name}={limit}"})

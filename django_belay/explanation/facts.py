@@ -21,11 +21,11 @@ from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
-from django_belay.engine.processes.liveness import find_running_step, get_worker_status
+from django_belay.engine.processes.liveness import find_running_step
 from django_belay.exceptions import BelayError
 from django_belay.failures import list_generations, stored_jobs
 from django_belay.models import Event, Job, Signal, Step
-from django_belay.problems.metrics import Worker
+from django_belay.problems.metrics import read_workers
 from django_belay.queries.blocked_jobs import is_frozen_by_accident, is_mismatched
 from django_belay.queries.retrying import step_errors
 from django_belay.records import cleanup, resumption
@@ -469,8 +469,7 @@ def _to_model(row: JobRow, *, has_steps: bool) -> Any:
 
 
 def _is_unknown(job: Job, now: datetime) -> bool:
-    nodes = get_running_storage().list_nodes()
-    workers = (Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes)
+    workers = read_workers(get_running_storage(), now)
     serving = [worker for worker in workers if worker.status != "gone" and job.queue in worker.limits]
     if not serving or any(worker.may_know(job.kind) for worker in serving):
         return False
