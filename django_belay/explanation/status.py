@@ -185,21 +185,19 @@ class StatusSummary:
                 if is_approval
                 else _("Waiting for signal {name} with no timeout.")
             )
-            yield self.style.format(text, name=name)
         elif until > self.now:
             text = (
                 _("Waiting for approval {name} until {when}.")
                 if is_approval
                 else _("Waiting for signal {name} until {when}.")
             )
-            yield self.style.format(text, name=name, when=self._when(until))
         else:
             text = (
                 _("The wait for approval {name} timed out at {when}. The job is due to resume.")
                 if is_approval
                 else _("The wait for signal {name} timed out at {when}. The job is due to resume.")
             )
-            yield self.style.format(text, name=name, when=self._when(until))
+        yield self.style.format(text, name=name, when=self._when(until))
         if job.await_scope and job.await_scope != job_scope(job.pk):
             scope = str(mask_keys(job, with_payloads=self.facts.with_payloads)["await_scope"])
             yield self.style.format(_("Signal scope: {scope}."), scope=self.style.name(scope))
