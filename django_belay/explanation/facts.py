@@ -335,12 +335,13 @@ class JobFacts:
         """
         from_others = starts_with((ANSWER, SHARING))
         events = Event.objects.using(self.job._state.db).filter(job_id=self.job.pk)
+        signals = Signal.objects.using(self.job._state.db).filter(scope=job_scope(self.job.pk))
         timestamps = [
             self.job.started_at,
             self.job.ready_at,
             *self._steps.exclude(from_others).order_by("-seq").values_list("inserted_at", flat=True)[:1],
             *events.order_by("-seq").values_list("inserted_at", flat=True)[:1],
-            *self._signals.filter(name__in=_OWN_SIGNALS).values_list("inserted_at", flat=True),
+            *signals.filter(name__in=_OWN_SIGNALS).values_list("inserted_at", flat=True),
         ]
         return max((to_utc(at) for at in timestamps if at), default=None)
 
@@ -444,10 +445,6 @@ class JobFacts:
     @property
     def _steps(self) -> Any:
         return Step.objects.using(self.job._state.db).filter(job_id=self.job.pk)
-
-    @property
-    def _signals(self) -> Any:
-        return Signal.objects.using(self.job._state.db).filter(scope=job_scope(self.job.pk))
 
 
 def _to_model(row: JobRow, *, has_steps: bool) -> Any:
