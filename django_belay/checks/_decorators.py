@@ -21,9 +21,8 @@ def check_decorators(job: JobDefinition) -> Iterator[checks.CheckMessage]:
     except ConfigurationError as error:
         yield checks.Error(str(error), id="belay.E060")
     named = find_named_object(function)
-    if (
-        named is None or named is job.earlier_object or type(named) is JobFunction
-    ):  # A proxy passes isinstance().
+    # A proxy passes isinstance().
+    if named is None or named is job.earlier_object or type(named) is JobFunction:
         return
     if inspect.unwrap(function, stop=lambda layer: layer is named) is named:
         return

@@ -290,9 +290,8 @@ def _last_error(job: Any) -> SafeString | str:
 
 def _origin(job: Job) -> SafeString | str:
     if job.workflow_id:
-        name = (
-            job.workflow_id if (job.wf_name or "0").isdigit() else job.wf_name
-        )  # A batch only numbers its members.
+        # A batch only numbers its members.
+        name = job.workflow_id if (job.wf_name or "0").isdigit() else job.wf_name
         return link(name, page_url("job_workflow", id=job.workflow_id))
     if job.parent_id:
         return link(gettext("child of %(id)s") % {"id": job.parent_id}, page_url("job_tree", job.parent_id))

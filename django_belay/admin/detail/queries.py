@@ -286,9 +286,8 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
 def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, str]:
     if job_id >= 2**63 or "\0" in name:
         return None, ""
-    if source == "step" and not name.startswith(
-        HIDDEN_STEPS
-    ):  # Those include the arguments of compensations.
+    # The hidden steps include the arguments of compensations.
+    if source == "step" and not name.startswith(HIDDEN_STEPS):
         return Step.objects.filter(job_id=job_id, name=name), "value"
     if source == "event" and (seq := parse_digits(name, max_digits=9)) is not None:
         return Event.objects.filter(job_id=job_id, seq=seq), "payload"

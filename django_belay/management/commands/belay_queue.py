@@ -136,10 +136,8 @@ class Command(output.PrintingCommand):
         if node is not None and before.paused_nodes:
             problem = f"The queue is not paused on node {node!r}."
             arguments.warn_unknown(self.stderr, problem, node, before.paused_nodes)
-        is_paused_in_settings, had_pause = (
-            queues.is_paused_in_settings(name),
-            queues.has_pause(name, node=node),
-        )
+        is_paused_in_settings = queues.is_paused_in_settings(name)
+        had_pause = queues.has_pause(name, node=node)
         if had_pause and not options["dry_run"]:
             queues.resume(name, node=node)
         still = "would still be" if options["dry_run"] else "is still"
