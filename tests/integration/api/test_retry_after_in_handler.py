@@ -3,7 +3,7 @@
 import pytest
 
 from django_belay import client, step
-from django_belay.exceptions import RetryAfter
+from django_belay.exceptions import RetryAfter, SignalTimeout
 from tests.integration.api import accidents, programs
 from tests.integration.api.accidents import charge, down, rerun, run, ship
 from tests.integration.api.programs import do, done, failures
@@ -60,6 +60,19 @@ def test_a_fallback_step_that_is_throttled_is_retried():
             ship_by_post()
 
     assert (run(order).state, done) == ("succeeded", ["delayed", "post"])
+
+
+def test_a_handler_of_a_timeout_can_poll():
+    def order(ctx):
+        try:
+            ctx.wait_signal("paid", timeout=0)
+        except SignalTimeout:
+            if down:
+                down.clear()
+                raise RetryAfter(60) from None
+        do("paid")
+
+    assert (run(order).state, done) == ("succeeded", ["paid"])
 
 
 def test_without_a_step_in_the_handler_the_failed_step_is_retried():

@@ -31,7 +31,7 @@ from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.tasks import find_sequence
 from django_belay.engine.endings.accidents import join_handler_steps
 from django_belay.engine.endings.mismatches import find_difference
-from django_belay.engine.endings.outcomes import get_cause, iter_causes
+from django_belay.engine.endings.outcomes import iter_causes
 from django_belay.engine.run import Halt
 from django_belay.exceptions import SignalTimeout
 from django_belay.records.handled_error import HandledError
@@ -297,6 +297,6 @@ class Handlers:
         """
         if find_difference(error):  # Its handler's calls were refused, and the job must be able to resume.
             return False
-        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in iter_causes(get_cause(error)))
+        is_replaced_timeout = any(isinstance(one, SignalTimeout) for one in iter_causes(error.__cause__))
         has_left_unrecorded = not all(one.has_record or step in one.calls for one in self.list_left(error))
         return is_replaced_timeout or has_left_unrecorded or bool(self.list_failures(error))
