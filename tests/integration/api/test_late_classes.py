@@ -231,6 +231,19 @@ async def loops_over_async_steps(ctx):
     await ctx.wait_signal("go")
 
 
-@pytest.mark.parametrize("program", [loops_over_steps, loops_over_named_steps, loops_over_async_steps])
+def keeps_its_errors(ctx):
+    errors = []
+    for number in range(3):
+        cls = define_class()
+        try:
+            ctx.step(f"charge {number}", throw, cls)
+        except cls as error:
+            errors.append(error)
+    ctx.wait_signal("go")
+
+
+@pytest.mark.parametrize(
+    "program", [loops_over_steps, loops_over_named_steps, loops_over_async_steps, keeps_its_errors]
+)
 def test_a_class_that_is_defined_again_after_its_handler_stops_nothing(program):
     assert finish(start(program, max_attempts=1)) == "succeeded"

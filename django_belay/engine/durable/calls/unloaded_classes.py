@@ -6,8 +6,8 @@
         suspend()
 
 ``history.stored_exceptions`` can't prevent that if the class's nearest loaded base is built in. The run is then a
-mismatch, and the process's next run has the class. A class has missed no handler if only a later step loads it, or if
-it appears once the exception has been freed.
+mismatch, and the process's next run has the class. A class has missed no handler if only a later step loads it, if
+it appears once the exception has been freed, or if a function has defined it once more.
 """
 
 from functools import cache
@@ -32,7 +32,7 @@ class UnloadedClasses(dict[OpenException, tuple[str, ...]]):
             if is_later_step and is_concurrent:  # Another task may have loaded it, and is going to get here.
                 continue
             for path, cls in (at_end or find(opened.paths)).items():
-                if cls not in opened.known:
+                if cls not in opened.known and path not in opened.local_paths:
                     if not is_later_step:
                         return path
                     opened.add_class(cls)

@@ -64,11 +64,13 @@ class OpenException:
 
     Attributes:
         known: The classes that existed when it was restored, and those that it has gained.
+        local_paths: The paths of those that existed and are defined in a function, whose next call defines another.
         at_end: Once it has been freed, the classes that were loaded then. It can't have missed a later one.
     """
 
     def __init__(self, error: Exception, data: dict[str, JSON], classes: list[type]) -> None:
         self.data, self.paths, self.known = data, tuple(data["classes"]), set(classes)
+        self.local_paths = {_path(cls) for cls in classes if "<locals>" in cls.__qualname__}
         self.at_end: dict[str, type] | None = None
         self._find = ref(error, partial(self._close, id(error)))
 
