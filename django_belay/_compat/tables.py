@@ -1,16 +1,23 @@
 """Sample the cells of NumPy's arrays, pandas's frames and openpyxl's workbooks, which keep them in no public attribute."""
 
+from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
 from typing import Any
 
 # Other arrays may be lazy, so that reading one would run a computation or a request.
-_TABLES = {"ndarray": "numpy", "NDFrame": "pandas", "Workbook": "openpyxl", "Worksheet": "openpyxl"}
+_TABLES = {("numpy", "ndarray"), ("pandas", "NDFrame"), ("openpyxl", "Workbook"), ("openpyxl", "Worksheet")}
 
 
 def find_table_type(value: object) -> str | None:
-    bases = (cls for cls in type(value).__mro__ if cls.__name__ in _TABLES)
-    return next((cls.__name__ for cls in bases if cls.__module__.startswith(_TABLES[cls.__name__])), None)
+    return _find_base(type(value))
+
+
+@lru_cache(maxsize=256)
+def _find_base(cls: type) -> str | None:
+    """Compare packages and names, because getting the classes themselves could import a library."""
+    bases = ((str(base.__module__).partition(".")[0], base.__name__) for base in cls.__mro__)
+    return next((name for package, name in bases if (package, name) in _TABLES), None)
 
 
 def sample_table(table: Any, size: int) -> list[object]:
