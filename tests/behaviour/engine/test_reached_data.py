@@ -105,6 +105,13 @@ def with_pause(make):
     return job
 
 
+DEFAULTS = {"rate": 1}
+
+
+def replace_errors(value):
+    return lambda holder: setattr(holder, "errors", value)
+
+
 def closure(ctx):
     bounced = []
     ctx.step("send", lambda: bounced.append("a secret"))
@@ -153,6 +160,16 @@ def instance_in_a_closure(ctx):
     with_a_logger=lambda ctx: use(Service(errors=[], log=logging.getLogger(), ctx=ctx), reject),
     nested=lambda ctx: use([Service(part=Service(errors=[]))], lambda items: reject(items[0].part)),
     long_list=lambda ctx: Service(errors=[0] * 1000).call(reject),
+    replaced_long_list=lambda ctx: Service(errors=[0] * 1000).call(replace_errors(["a secret"] * 1000)),
+    replaced_rows=lambda ctx: Service(errors=[{"a": 0}] * 150).call(replace_errors([{"a": 1}] * 150)),
+    changed_and_replaced=lambda ctx: Service(errors=[0]).call(
+        lambda self: [reject(self), replace_errors([])(self)]
+    ),
+    replaced_global=lambda ctx: Service(errors=DEFAULTS).call(replace_errors({"rate": 7})),
+    replaced_empty_tuple=lambda ctx: Service(errors=()).call(replace_errors(("a secret",))),
+    replaced_long_field=lambda ctx: use(
+        saved(name=[0] * 1000), lambda group: setattr(group, "name", [1] * 1000)
+    ),
     beside_a_long_list=lambda ctx: Service(data={"rows": [0] * 1000, "last": 1}).call(
         lambda self: self.data.update(last=2)
     ),
@@ -205,6 +222,8 @@ def email(ctx):
     client_on_self=lambda ctx: Service(api=Service(errors=[], lock=threading.Lock())).call(
         lambda self: reject(self.api)
     ),
+    equal_copy=lambda ctx: Service(errors=[0] * 1000).call(replace_errors([0] * 1000)),
+    emptied_batch=lambda ctx: Service(errors=[]).call(lambda self: [reject(self), replace_errors([])(self)]),
     private_variable=private_variable,
     repeated=variable_that_is_an_argument,
     connected=object_that_becomes_a_client,
@@ -494,6 +513,149 @@ def test_lost_change_of_concurrent_steps_freezes_the_job(driver, shape):
     assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
 
 
+@cases(other_items=lambda items: [1] * 1000, other_order=lambda items: items[::-1])
+def test_long_list_that_a_concurrent_step_replaces_freezes_the_job(driver, make):
+    async def clean(self):
+        self.errors = make(self.errors)
+
+    async def job(ctx):
+        await asyncio.gather(Service(errors=list(range(1000))).await_call(clean), asyncio.sleep(0.01))
+        await ctx.sleep("pause", 1)
+
+    assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
+
+
+def test_step_in_a_pool_does_not_get_an_instance_that_has_lost_a_field(driver):
+    failures, stored = [], []
+
+    def work():
+        use(group := saved(), lambda group: setattr(group, "name", "new"))
+        fail_first(failures)
+        use(group, stored.append)
+
+    def job():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(work).result()
+
+    assert "new value of 'name'" in driver.deploy(job).run_until_frozen()
+    assert stored == []
+
+
+def test_job_may_change_an_instance_on_self_after_a_new_step_has_started(driver):
+    failures = []
+
+    def job():
+        importer = Service(task=saved(name="new"))
+        has_started, has_changed = threading.Event(), threading.Event()
+
+        def work():
+            importer.call(lambda _: [has_started.set(), has_changed.wait()])
+            fail_first(failures)
+            importer.call(lambda _: has_started.set())
+
+        with ThreadPoolExecutor(1) as pool:
+            result = pool.submit(work)
+            has_started.wait()
+            importer.task.name = "running"
+            has_changed.set()
+            result.result()
+
+    driver.deploy(job).finish()
+
+
+def add_to_counter(holder, counter):
+    if counter == "attribute":
+        holder.count += 1
+    else:
+        holder.counts["rows"] += 1
+
+
+@pytest.mark.parametrize("counter", ["attribute", "item"])
+@pytest.mark.parametrize("ending", ["step", "return"])
+def test_retried_step_does_not_hide_a_lost_change_to_a_counter(driver, ending, counter):
+    failures, published = [], []
+
+    def job(ctx):
+        importer = Service(count=0, counts={"rows": 0})
+
+        def load(number):
+            if number:
+                fail_first(failures)
+            importer.call(lambda self: add_to_counter(self, counter))
+
+        with ThreadPoolExecutor(1) as pool:
+            list(pool.map(load, range(2)))
+        if ending == "step":
+            ctx.step("publish", published.append, importer.count)
+
+    assert "new value of 'count" in driver.deploy(job).run_until_frozen()
+    assert published == []
+
+
+@pytest.mark.parametrize("hider", ["job", "idle thread"])
+def test_lost_change_to_an_attribute_without_a_hash_freezes_before_new_work(driver, hider):
+    failures, published = [], []
+
+    def job(ctx):
+        importer, is_done = Service(count=0), threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(is_done.wait)
+            try:
+                importer.call(lambda self: add_to_counter(self, "attribute"))
+                fail_first(failures)
+                importer.count += hider == "job"
+                ctx.step("publish", published.append, importer.count)
+            finally:
+                is_done.set()
+
+    assert "new value of 'count'" in driver.deploy(job).run_until_frozen()
+    assert published == []
+
+
+def test_job_may_count_in_an_attribute_beside_steps_once_it_has_a_hash(driver):
+    def job(ctx):
+        gallery, has_started, has_counted = Service(count=0), threading.Event(), threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            slow = pool.submit(gallery.call, lambda _: [has_started.set(), has_counted.wait()])
+            slow.result() if driver.names else has_started.wait()  # A replay is quicker than the job.
+            gallery.count += 1
+            has_counted.set()
+        ctx.sleep("pause", 1)
+        return gallery.count
+
+    assert driver.deploy(job).finish() == 1
+
+
+@pytest.mark.parametrize(("counts_last", "runs"), [(False, 3), (True, 2)])
+def test_job_may_count_beside_a_retried_step_and_runs_again_only_if_that_is_unclear(
+    driver, counts_last, runs
+):
+    failures, started = [], []
+
+    def job(ctx):
+        started.append(None)
+        gallery, has_started, has_counted = Service(counts={"rows": 0}), threading.Event(), threading.Event()
+
+        def resize(number):
+            gallery.call(lambda _: [has_started.set(), has_counted.wait()])
+            if number:
+                has_started.set()  # Both steps were replayed.
+            else:
+                fail_first(failures)
+
+        with ThreadPoolExecutor(1) as pool:
+            results = pool.submit(lambda: [resize(0), resize(1)])
+            has_started.wait()
+            gallery.counts["rows"] += 1
+            has_counted.set()
+            results.result()
+        gallery.counts["rows"] += counts_last
+        use("publish")
+        return gallery.counts["rows"]
+
+    assert (driver.deploy(job).finish(), len(started), len(driver.row.errors)) == (1 + counts_last, runs, 1)
+
+
 @pytest.mark.parametrize("items", [list, set, dict])
 @pytest.mark.parametrize("adder", ["job", "retried step"])
 def test_other_additions_do_not_hide_a_lost_one_from_a_retry(driver, adder, items):
@@ -573,15 +735,15 @@ def test_job_may_reset_a_counter_that_it_raised_beside_a_replayed_pool(driver):
     failures = []
 
     def job(ctx):
-        gallery, has_results, has_started = Service(unsent=0), threading.Event(), threading.Event()
+        gallery, has_results, has_started = Service(unsent=[0]), threading.Event(), threading.Event()
         with ThreadPoolExecutor(1) as pool:
             slow = pool.submit(gallery.call, lambda _: [has_started.set(), has_results.wait()])
             slow.result() if failures else has_started.wait()
             for number in range(3):
                 use(number)
-                gallery.unsent += 1
+                gallery.unsent[0] += 1
             has_results.set()
-        gallery.unsent = 0
+        gallery.unsent[0] = 0
         fail_first(failures)
         use("publish")
 

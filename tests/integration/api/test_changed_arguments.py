@@ -16,8 +16,10 @@ from django.contrib.contenttypes.models import ContentType
 from django.core.mail import EmailMessage
 
 from django_belay import step
+from django_belay._compat import django_values
 from django_belay._compat.tables import sample_table
 from django_belay.db import storage_for_client
+from django_belay.engine.durable.arguments.argument_changes import Argument
 from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
@@ -556,6 +558,12 @@ def test_sample_of_numbers_is_one_hash(dtype):
     assert (len(before), before) == (2, sample_table(np.zeros(380, dtype)[::2], 200))
     array[-1] = 1
     assert sample_table(array, 200) != before
+
+
+def test_only_the_first_of_many_arrays_are_sampled():
+    import numpy as np
+
+    assert len(Argument([np.zeros(3) for _ in range(1000)], django_values).watched) == Argument.room
 
 
 def test_hash_of_an_encrypted_jobs_shared_data_is_encrypted():

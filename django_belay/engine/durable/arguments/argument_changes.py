@@ -86,6 +86,7 @@ class Change(NamedTuple):
     names: list[str]
     is_lost: bool
     added: dict[str, int]
+    is_replaced: bool
 
 
 class _Outline(list[Any]):
@@ -102,6 +103,7 @@ class Argument:
     Attributes:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
         watched: The objects whose attributes the step may set: ``self``, saved instances, plain objects, tables and closures.
+        passed: Those of them that the step doesn't reach only through an attribute or a variable.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
         instances: The model instances in the argument, including those of watched objects and of model forms.
         restored_fields: The fields that a replay restores, by the ID of their instance. See ``new_instances.py``.
@@ -111,7 +113,7 @@ class Argument:
         streams: The files and iterators that the step can use through the argument.
     """
 
-    #: The number of items in the outline of an attribute or a variable.
+    #: The number of items in the outline of an attribute or a variable, and of the tables that are watched.
     room = MAX_ITEMS
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
@@ -123,6 +125,7 @@ class Argument:
         self.attribute_hashes: dict[str, str] = {}
         self.containers: list[Snapshot] = []
         self.watched: list[Snapshot] = []
+        self.passed: list[Snapshot] = []
         self.hashed: list[object] = []
         self.instances: list[Any] = []
         self.restored_fields: Mapping[int, Collection[str]] = {}
@@ -132,6 +135,7 @@ class Argument:
             if is_self and not is_model(value):
                 self._watch_object(value)
             self._visit(value, ())
+            self.passed = self.watched.copy()
             for instance in list(self._held):
                 self._watch(instance)
         self._new = [one for one in self._unsaved if one.pk is None and one._state.adding]
@@ -162,7 +166,8 @@ class Argument:
         if type(value) in context_types or id(value) in parents:
             return
         if type(value) not in (dict, list) and find_table_type(value):
-            self._watch(value)
+            if len(self.watched) < self.room:  # Of thousands of arrays, the first ones serve as a sample.
+                self._watch(value)
             return
         items = self.read_items(value)
         if items is None:
@@ -250,7 +255,7 @@ class Argument:
 
         - ``container``: the index of the first of ``containers`` that has changed, unless its ID is in ``repeated``.
         - ``sets``: for each change to ``watched``, the object's index, the attributes, a hash of their former values,
-          and the result of ``_count_added()``.
+          and the result of ``_count_added()``, or ``None`` if the step has replaced a value.
         - ``returned``: the step has made one of those changes and returned the argument.
         - ``inserted_all_but``: the indexes of the new instances that still have no primary key.
         - ``streams``: the use of each of ``streams``.
@@ -279,8 +284,7 @@ class Argument:
             if changed := self._list_set_attributes(item, before, now):
                 # If a row has any new value, the step has refreshed the instance, or its change has been saved since.
                 for names in [changed] if is_model(item) else [[name] for name in changed]:
-                    added = {} if is_model(item) else _count_added(before.get(names[0]), now.get(names[0]))
-                    yield [index, names, _hash_attributes(before, names), added]
+                    yield [index, names, *_describe_change(before, now, names)]
 
     def _is_in_row(self, index: int, names: list[str]) -> bool:
         """Return whether changed fields were written without ``save()``, or loaded. The row may change back later."""
@@ -326,12 +330,15 @@ class Argument:
 
     def iter_sets(self, effects: Mapping[str, Any]) -> Iterator[Change]:
         """Yield each change that a step has made to the attributes of an object."""
-        is_old = "set" in effects  # Releases up to 2.0 stored one change, and hashed the values themselves.
-        for index, names, before, *added in [effects["set"]] if is_old else effects.get("sets", ()):
+        # Releases up to 2.0 stored one change, which had replaced the values.
+        sets = [[*effects["set"], None]] if "set" in effects else effects.get("sets", ())
+        for index, names, before, added in sets:
             if index < len(self.watched):
-                item = self.watched[index].value
-                attributes = read_state(item) if is_old else self.read_attributes(item)
-                yield Change(item, names, _hash_attributes(attributes, names) == before, dict(*added))
+                item, is_replaced = self.watched[index].value, added is None
+                is_lost = _hash_attributes(self.read_attributes(item), names) == before
+                if is_replaced and not is_lost:
+                    is_lost = _hash_attributes(read_state(item), names) == before
+                yield Change(item, names, is_lost, added or {}, is_replaced)
 
     def find_lost_container(self, effects: Mapping[str, Any]) -> object:
         """Return the container that lacks a change which the recorded step made, if any."""
@@ -357,9 +364,24 @@ class Argument:
         return not all(map(is_inert, list_parts(state)))
 
 
+def _describe_change(
+    before: dict[str, Any], now: dict[str, Any], names: list[str]
+) -> tuple[str, dict[str, int] | None]:
+    """Return a hash of the former outlines or, if these don't show the change, of the values, and the added items."""
+    former = {name: _get_value(before.get(name)) for name in names}
+    digest = _hash_attributes(before, names)
+    if all(former[name] is _get_value(now.get(name)) for name in names):
+        return digest, _count_added(before.get(names[0]), now.get(names[0]))
+    return _hash_attributes(former, names) if digest == _hash_attributes(now, names) else digest, None
+
+
+def _get_value(attribute: object) -> object:
+    return attribute.value if type(attribute) is _Outline else attribute
+
+
 def _count_added(before: object, after: object) -> dict[str, int]:
     """Return the hashes of the items that a value has gained in place, and how many of each it now has."""
-    if type(before) is _Outline and type(after) is _Outline and before.value is after.value:
+    if type(before) is _Outline and type(after) is _Outline:
         had, has = count_items(before[0]), count_items(after[0])
         if had is not None and has is not None:
             return {item: has[item] for item in islice(has - had, _MAX_ADDED)}
@@ -392,8 +414,11 @@ def is_same_item(first: Any, second: Any) -> bool:
 
 
 def _is_same(first: object, second: object) -> bool:
-    if type(first) is type(second) is _Outline and first == second:
-        return True
+    if type(first) is _Outline and type(second) is _Outline:
+        if first.value is not second.value and fingerprint(first.value) != fingerprint(second.value):
+            return False  # An outline may omit the difference.
+        if first == second:
+            return True
     return first is second or fingerprint(first) == fingerprint(second)
 
 

@@ -16,7 +16,7 @@ from django_belay.engine.durable.calls.deferred import DeferredRecords
 from django_belay.engine.durable.calls.handlers import Entrance, HandlerMissed, Handlers
 from django_belay.engine.durable.calls.keys import Keys
 from django_belay.engine.durable.calls.numbering import Numbering
-from django_belay.engine.durable.calls.shared_data import SharedData
+from django_belay.engine.durable.calls.shared_data import SharedData, has_threads
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.calls.unloaded_classes import UnloadedClasses
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
@@ -162,12 +162,19 @@ class Calls:
             self.check_stop()
         if error is None:
             self.root.unawaited.check()
+            if self.shared.pending and not has_threads(self):
+                self.shared.restart_if_hidden(self)
             self.background = tuple(f"{get_path(task)}/" for task in list(self.root.live_tasks))
             self.deferred.mark_caught_after_return()
             return
         if isinstance(error, Exception | Cancel | Fail | Park | Snooze) and not self._run.is_interrupted:
             self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
             self.root.unawaited.check("ctx.withdraw_undo")
+
+    def start_new_run(self) -> None:
+        """End the run for a new one, unless that would roll back a step or interrupt a cleanup."""
+        if not (self.cleanup.is_requested or self.steps.find_uncommitted()):
+            raise self.request_stop(path_checks.RetryInNewRun(self._services.clock.now()))
 
     def diverge(self, problem: str, cure: str) -> None:
         """Raise ``ReplayDiverged``, unless it was accepted or the run is read-only. This does not block."""

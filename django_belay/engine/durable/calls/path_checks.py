@@ -40,7 +40,7 @@ AFTER_RESTORE = "The journal was restored from a backup that may lack some of th
 
 
 class RetryInNewRun(Snooze):
-    """Ends a run for a step's next attempt. Like a retry of the job, it is meant to roll back a transaction."""
+    """Ends a run for a step's next attempt, or for a replay. Like a retry of the job, it is meant to roll back a transaction."""
 
 
 def is_concurrent(calls: Calls) -> bool:

@@ -14,6 +14,10 @@ A run that ends before that call records the hashes without a position. The next
 compares only a container that may have been changed twice, and that none of its own steps has changed. An attribute or a
 variable that has no hash must have changed by the time that the job does new work. If the job only adds to it, it must also
 have the items that it gained during the replayed steps once the job starts a step alone, or returns.
+
+A new step or the job could also hide a lost change by adding to the same counter. Without a hash, a replaced attribute of
+an argument must therefore differ from its former value as soon as the step is replayed. If any other counter is as a new
+step left it, the job starts again. That run replays both steps, and has only the job's own changes.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count, takewhile
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.engine.caller.current import pool_task
@@ -59,6 +64,9 @@ class SharedValue:
         report: Raises the divergence.
         keys: The names that the calls have for it, in the order in which they ended.
         is_live: Whether it has changed during a step that this run did not replay.
+        was_lost: Whether it lacked a replayed step's change when the job got that step's outcome.
+        left_by: Since then, the new step that has left it with each hash.
+        is_replaced: Whether the attribute has got another object during a step.
         may_repeat: Whether a patch has changed it while other code was on its way to doing the same, once that is known.
         added: The items that it gained during the replayed steps.
         seen: The items that it has had in this run, and ``first`` is the object that had them first.
@@ -69,6 +77,9 @@ class SharedValue:
     report: Callable[[], None]
     keys: list[str] = field(default_factory=list)
     is_live: bool = False
+    was_lost: bool = False
+    left_by: dict[str, str] = field(default_factory=dict)
+    is_replaced: bool = False
     may_repeat: bool | None = None
     added: Counter[str] = field(default_factory=Counter)
     seen: Counter[str] = field(default_factory=Counter)
@@ -78,14 +89,24 @@ class SharedValue:
     def value(self) -> object:
         return read_state(self.holder).get(self.name) if self.name else self.holder
 
+    def note_live(self, step: str) -> None:
+        self.is_live = True
+        if self.was_lost and not self.added:
+            self.left_by[self.compute_hash()] = step
+
     def count_items(self, room: int = MAX_ITEMS) -> Counter[str] | None:
         with suppress(Exception):  # It is too deep or unreadable, or another thread is changing it.
             return count_items(outline(self.value, room))
         return None
 
     def compute_hash(self) -> str:
+        room = MAX_ITEMS if self.name and not self.is_replaced else _MAX_ITEMS
+        has_order = self.is_replaced and not isinstance(
+            self.holder, FunctionType
+        )  # A step may have sorted it.
         try:
-            return fingerprint(_without_order(outline(self.value, MAX_ITEMS if self.name else _MAX_ITEMS)))
+            data = outline(self.value, room)
+            return fingerprint(data if has_order else _without_order(data))
         except Exception:  # It is too deep or unreadable.
             return ""
 
@@ -113,6 +134,15 @@ class SharedData:
                 }
         return hashes
 
+    @cached_property
+    def _settled_at(self) -> int:
+        records = {one.record for one in self.hashes.values() if one.position}
+        return self._steps.history.get_position(f"{DATA}{max(records)}") if records else -1
+
+    def has_hash_after(self, record: str) -> bool:
+        """Return whether an earlier run was alone again after it wrote a record, and hashed the values."""
+        return self._settled_at > self._steps.history.get_position(record)
+
     def add(self, key: str, holder: object, name: str, report: Callable[[], None]) -> SharedValue:
         shared = self.pending.setdefault((id(holder), name), SharedValue(holder, name, report))
         shared.keys.append(key)
@@ -121,7 +151,7 @@ class SharedData:
     def expect(self, shared: SharedValue, change: Change) -> None:
         """Note the change to an attribute in a replayed call's record, which other tasks may still make."""
         if change.is_lost:
-            self._expected[shared] = shared.compute_hash()
+            self._expected[shared], shared.was_lost = shared.compute_hash(), True
         shared.first = shared.first if shared.added else shared.value
         shared.added |= Counter(change.added)
         self.observe([Snapshot(shared.holder, {shared.name: None})])
@@ -138,17 +168,32 @@ class SharedData:
         if not is_alone(calls):
             self._check_unchanged(calls)
             return
+        self.restart_if_hidden(calls)
         # A value that has changed is no longer expected to, even if the job later resets it.
         self._expected = {one: old for one, old in self._expected.items() if one.compute_hash() == old}
         # If the earlier run made this call beside its pool, the job's own changes may be yet to come.
         if all(map(self._has_position, self._expected)) or not any(calls.history.unused(None)):
             self._settle(calls, calls.sequence.position)
 
+    def restart_if_hidden(self, calls: Calls) -> None:
+        """Start again if a new step may hide a lost change. That step must be recorded, so that this can't recur."""
+        for shared in list(self.pending.values()):
+            is_recorded = any(step in calls.history.steps for step in shared.left_by.values())
+            if is_recorded and shared.compute_hash() in shared.left_by:
+                calls.start_new_run()
+
     def check_before_work(self, calls: Calls) -> None:
         """Check the values as a step's function begins. A job that is alone has then caught up with its earlier runs."""
         self._check_unchanged(calls)
         if is_alone(calls):
             self._check_items()
+
+    def check_instances(self, snapshots: Iterable[Snapshot]) -> None:
+        """Report the unchanged fields of the model instances that a new step is about to get, and may save."""
+        ids = {id(value) for value, _ in snapshots if is_model(value)} if self._expected else ()
+        for shared, before in list(self._expected.items()):
+            if id(shared.holder) in ids and shared.compute_hash() == before:
+                shared.report()
 
     def _check_items(self) -> None:
         for shared in filter(self._lacks_items, list(self.pending.values())):

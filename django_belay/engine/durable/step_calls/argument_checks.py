@@ -7,12 +7,12 @@ reported when a step is about to run with it.
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import ModuleType
 from typing import Any
 
 from django_belay._compat.tables import find_table_type
-from django_belay.engine.durable.arguments.argument_changes import Argument
+from django_belay.engine.durable.arguments.argument_changes import Argument, Change
 from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, list_functions, read_state
 from django_belay.engine.durable.arguments.legacy import arguments as legacy
 from django_belay.engine.durable.arguments.legacy import lost_keys
@@ -121,6 +121,7 @@ def check_before_running(job_run: DurableRun, step: str, arguments: Mapping[str,
                     f"Job {job_run.run.job.id} {problem} Pass each step a list, or open the file in the step."
                 )
                 raise calls.replace_stop(calls.mismatch(error, f"It {problem}"))
+        calls.shared.check_instances(argument.passed)
         for part, _ in argument.containers:
             change = calls.arguments.lost_changes.get(id(part))
             if change:
@@ -132,10 +133,13 @@ def check_before_running(job_run: DurableRun, step: str, arguments: Mapping[str,
 
 
 def report_attributes(
-    job_run: DurableRun, step: str, parameter: str, argument: Argument, holder: object, names: Sequence[str]
+    job_run: DurableRun, step: str, parameter: str, argument: Argument, change: Change
 ) -> None:
     """Report attributes or variables that differ from the first run, unless they are not the job's own data."""
-    if outlives_run(job_run, holder, names[0]) or argument.is_client(holder, names):
+    holder, names = change.holder, change.names
+    if outlives_run(job_run, holder, names[0], is_replaced=change.is_replaced):
+        return
+    if argument.is_client(holder, names):
         return
     hint = f"Return the new value of {names[0]!r} or, if it is a cache, start its name with an underscore."
     if is_model(holder):
@@ -148,10 +152,15 @@ def report_attributes(
         _report_change(job_run, step, parameter, hint)
 
 
-def outlives_run(job_run: DurableRun, holder: object, name: str) -> bool:
-    """Return whether an attribute or its object is a module's variable or in the job's closure. This is slow."""
+def outlives_run(job_run: DurableRun, holder: object, name: str, *, is_replaced: bool = False) -> bool:
+    """Return whether an attribute or its object is a module's variable or in the job's closure. This is slow.
+
+    A value that a step has replaced doesn't count, because it may be a constant that served as a default.
+    """
     lasting, value = job_run.calls.arguments.lasting, read_state(holder).get(name)
-    candidates = {id(one): one for one in (holder, value) if type(one) not in SCALARS}
+    candidates = {
+        id(one): one for one in (holder, None if is_replaced else value) if type(one) not in SCALARS
+    }
     if not lasting.keys().isdisjoint(candidates):
         return True
     functions = list_functions(job_run.run.definition.function)

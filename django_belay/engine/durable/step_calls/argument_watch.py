@@ -164,7 +164,7 @@ class ArgumentWatch:
                 self._share_container(index, container).is_live = True
             for parameter, effects in header.argument_effects.items() if header.argument_effects else ():
                 for change in self.objects[parameter].iter_sets(effects):
-                    self._share_attribute(parameter, change).is_live = True
+                    self._share_attribute(parameter, change).note_live(self._step)
         if self._job_run.calls.shared.pending:
             self._job_run.calls.shared.observe(one for each in self.objects.values() for one in each.watched)
 
@@ -177,11 +177,11 @@ class ArgumentWatch:
         return self._job_run.calls.shared.add(f"{self._step}:{index}", container, "", report)
 
     def _share_attribute(self, parameter: str, change: Change) -> shared_data.SharedValue:
-        argument, step, holder, names = self.objects[parameter], self._step, change.holder, change.names
-        report = partial(
-            argument_checks.report_attributes, self._job_run, step, parameter, argument, holder, names
-        )
-        return self._job_run.calls.shared.add(f"{step}:{parameter}.{names[0]}", holder, names[0], report)
+        argument, step, name = self.objects[parameter], self._step, change.names[0]
+        report = partial(argument_checks.report_attributes, self._job_run, step, parameter, argument, change)
+        shared = self._job_run.calls.shared.add(f"{step}:{parameter}.{name}", change.holder, name, report)
+        shared.is_replaced |= change.is_replaced
+        return shared
 
     def _note_changes(self, header: Header, max_bytes: int) -> None:
         recorder = Recorder(self.objects, max_bytes)
@@ -262,12 +262,13 @@ class ArgumentWatch:
         if self._instances:
             await self._instances.finish_restoring()
 
-    def replay(self, header: Header, recorded: Header, *, is_loaded: bool) -> None:
+    def replay(self, header: Header, recorded: Header, record: str) -> None:
         """Repeat or report the recorded call's other changes, at the moment when the job gets its outcome.
 
         Other tasks may use the same containers, and get their outcomes in the recorded order.
         """
         # If this run has made the record, and is repeating the step around it, the arguments may have the change.
+        is_loaded = self._job_run.steps.history.is_loaded(record)
         if recorded.changes and (is_loaded or header.arguments == recorded.arguments):
             parameter = self._apply(recorded.changes)
             if parameter in self.objects:
@@ -280,15 +281,19 @@ class ArgumentWatch:
             for parameter, argument in self.objects.items():
                 effects = recorded.argument_effects.get(parameter, {})
                 for change in () if "returned" in effects else argument.iter_sets(effects):
-                    self._replay_set(parameter, change)
+                    self._replay_set(record, parameter, change)
 
-    def _replay_set(self, parameter: str, change: Change) -> None:
+    def _replay_set(self, record: str, parameter: str, change: Change) -> None:
         shared = self._job_run.calls.shared
-        if self._is_concurrent or f"{self._step}:{parameter}.{change.names[0]}" in shared.hashes:
+        is_shared = self._is_concurrent or f"{self._step}:{parameter}.{change.names[0]}" in shared.hashes
+        if is_shared:
             shared.expect(self._share_attribute(parameter, change), change)
-        elif change.is_lost:
+        # Without a hash, the job's own change to a counter on self would hide that of the step.
+        is_attribute = not (type(change.holder) in FUNCTION_TYPES or is_model(change.holder))
+        is_unverifiable = change.is_replaced and is_attribute and parameter != argument_checks.CLOSURE
+        if change.is_lost and (not is_shared or (is_unverifiable and not shared.has_hash_after(record))):
             argument_checks.report_attributes(
-                self._job_run, self._step, parameter, self.objects[parameter], change.holder, change.names
+                self._job_run, self._step, parameter, self.objects[parameter], change
             )
 
     def _apply(self, changes: Any) -> str | None:

@@ -280,7 +280,7 @@ class NamedCall:
         record = self._replayed
         if self._watch and record and not isinstance(self._calls.stop, Exception):
             recorded = replace(read_header(record) or Header(), call=self._sequence.path)
-            self._watch.replay(self._header, recorded, is_loaded=self._steps.history.is_loaded(record.name))
+            self._watch.replay(self._header, recorded, record.name)
 
     def _reject_arguments(self, problem: str, advice: str) -> NoReturn:
         advice += f"Name each ctx.step() after its data, not a counter. {path_checks.IGNORE_ARGS}"

@@ -142,7 +142,7 @@ class RecordedCall:
         if call.watch and not isinstance(self._calls.stop, Exception):  # It would hide a mismatch.
             record = self._find_outcome()
             if recorded := read_header(record):
-                call.watch.replay(call.header, recorded, is_loaded=self._steps.history.is_loaded(record.name))
+                call.watch.replay(call.header, recorded, record.name)
 
     def _restore(self, stored: Any) -> Exception:
         error = restore_exception(stored, self._call.job_run.services)
