@@ -50,12 +50,6 @@ def get_bridge() -> _bridge_module.Bridge | None:
     return _bridge
 
 
-def start_celery_worker() -> None:
-    """Prepare this process to run Celery tasks, if the bridge is enabled."""
-    if _bridge is not None:
-        _bridge.start_worker()
-
-
 def unique_key(task_id: str) -> str:
     """Return the key of a task's job. It is also the scope of the signals that hold the task's state."""
     return f"{CELERY_TASK}{task_id}"
