@@ -15,13 +15,11 @@ from typing import NamedTuple
 from django_belay.contract.error_entry import ADDED_ATTEMPTS, FAILING_SINCE, list_entries
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.outcome import ACCIDENT
-from django_belay.engine.endings.accidents import LEASE_EXPIRED
-from django_belay.exceptions import ProcessDied
+from django_belay.records.crashes import has_died
 from django_belay.records.step_history import has_progressed
 
 #: Without this, a backoff of zero would call a failing service and store an error as fast as it can for hours.
 MIN_DELAY = timedelta(seconds=1)
-_PROCESS_DIED = f"{ProcessDied.__module__}.{ProcessDied.__name__}"
 
 
 class Period(NamedTuple):
@@ -49,8 +47,7 @@ def find_failure(job: Job) -> Mapping[str, JSON] | None:
     for entry in reversed(list_entries(job.errors)):
         if FAILING_SINCE in entry:
             return entry
-        is_crash = entry.get("error") == LEASE_EXPIRED or entry.get("type") == _PROCESS_DIED
-        if ACCIDENT in entry or not (is_crash or ADDED_ATTEMPTS in entry):
+        if ACCIDENT in entry or not (has_died(entry) or ADDED_ATTEMPTS in entry):
             break
     return None
 
