@@ -51,7 +51,7 @@ def has_ended_by_decision(child: JobError) -> bool:
     """Return whether a child job is known to have ended by a decision. Earlier releases and other SDKs don't say."""
     if isinstance(child, JobCancelled | BudgetExceeded):
         return True
-    return _has_flag(child, DECISION)
+    return any(entry.get(DECISION) is True for entry in child.errors[-1:])
 
 
 def has_child_without_rerun(error: BaseException, child_ids: Container[int]) -> bool:
@@ -68,10 +68,6 @@ def join_handler_steps(calls: Iterable[str]) -> str:
     """Return the value of ``HANDLER_STEP``. Without positions, it is the same for all jobs with the same handler."""
     names = (re.sub("#[0-9]+$", "", call.removeprefix(SPAWN)).rpartition("/")[2] for call in calls)
     return ", ".join(dict.fromkeys(names))
-
-
-def _has_flag(child: JobError, key: str) -> bool:
-    return any(entry.get(key) is True for entry in child.errors[-1:])
 
 
 def may_apply(kind: str, definition: JobDefinition | None, *, may_freeze: bool) -> bool:
