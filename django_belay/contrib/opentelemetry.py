@@ -137,16 +137,8 @@ def _use_baggage(entries: Mapping[str, object]) -> Iterator[None]:
 async def _await_in_span(
     span: Span, entries: Mapping[str, object], context: JobContext, value: Awaitable[Any], end_span: ExitStack
 ) -> Any:
-    with (
-        end_span,
-        _use_baggage(entries),
-        use_span(span, record_exception=False, set_status_on_exception=False),
-    ):
-        try:
-            return await value
-        except BaseException as error:
-            _record_error(span, _cause(error, context), [context.job])
-            raise
+    with end_span, _use_baggage(entries), _activate(span, [context.job], awaited=context):
+        return await value
 
 
 def _cause(error: BaseException, context: JobContext) -> BaseException:
@@ -192,12 +184,12 @@ def _start_span(
 
 
 @contextmanager
-def _activate(span: Span, jobs: Sequence[Job | NewJob]) -> Iterator[None]:
+def _activate(span: Span, jobs: Sequence[Job | NewJob], awaited: JobContext | None = None) -> Iterator[None]:
     with use_span(span, record_exception=False, set_status_on_exception=False):
         try:
             yield
         except BaseException as error:
-            _record_error(span, error, jobs)
+            _record_error(span, error if awaited is None else _cause(error, awaited), jobs)
             raise
 
 
