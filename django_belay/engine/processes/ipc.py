@@ -46,6 +46,7 @@ UNKNOWN_QUEUE: Final = ""
 
 _LENGTH: Final = struct.Struct("!I")
 READ_BYTES = 65536
+#: How long a send may block before the channel is treated as closed.
 SEND_TIMEOUT_S: Final = 10.0
 _LOCK_TIMEOUT_S: Final = 0.05
 
@@ -84,11 +85,7 @@ class Channel:
         self.sock = sock  # Public for callers that use their own protocol.
         self._send_lock = threading.Lock()
         self._buffer = bytearray()
-        self.set_send_timeout(SEND_TIMEOUT_S)
-
-    def set_send_timeout(self, seconds: float) -> None:
-        """Set how long a send may block before the channel is treated as closed."""
-        channels.set_timeout(self.sock, socket.SO_SNDTIMEO, seconds)
+        channels.set_timeout(sock, socket.SO_SNDTIMEO, SEND_TIMEOUT_S)
 
     def fileno(self) -> int:
         return self.sock.fileno()
