@@ -6,12 +6,11 @@ need no room, but are reached only by claiming the isolated jobs before them.
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cached_property
 
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.registry import JobDefinition
 
 #: How long the limit lasts.
 LIMIT_S = 30.0
@@ -41,14 +40,11 @@ class CrowdedQueues:
 
     @cached_property
     def _thread_queues(self) -> set[str]:
-        return _find_thread_queues(list(self._services.registry))
-
-
-def _find_thread_queues(definitions: Sequence[JobDefinition]) -> set[str]:
-    """Return the queues of the kinds that run in threads, except the helpers of an extension that isolates tasks."""
-    isolating = {one.extension for one in definitions if one.extension and one.options.is_isolated}
-    return {
-        one.options.queue
-        for one in definitions
-        if not one.options.is_isolated and one.extension not in isolating
-    }
+        """The queues of the kinds that run in threads, except the helpers of an extension that isolates tasks."""
+        definitions = list(self._services.registry)
+        isolating = {one.extension for one in definitions if one.extension and one.options.is_isolated}
+        return {
+            one.options.queue
+            for one in definitions
+            if not one.options.is_isolated and one.extension not in isolating
+        }
