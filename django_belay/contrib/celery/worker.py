@@ -119,7 +119,8 @@ class Worker:
             return runner.run(Message.from_json(message), call)
         finally:
             self._finished_tasks += 1
-            get_job_run(context).run.keeps_process = bool(self._monitor) and self._is_within_process_limits()
+            run, limits = get_job_run(context).run, self._process_limits
+            run.keeps_process = limits is not None and limits.allows_another_task(self._finished_tasks)
 
     def _get_tracer(self, task: Task) -> _compat.Tracer:
         """Like Celery's worker, build one tracer for each task. A test may replace a task's code at any time."""
@@ -140,10 +141,6 @@ class Worker:
             output.redirect(self._app, runs_only_tasks=self._monitor is not None)
             guard.accept()
             atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
-
-    def _is_within_process_limits(self) -> bool:
-        limits = self._process_limits
-        return limits is not None and limits.allows_another_task(self._finished_tasks)
 
 
 def _set_in_thread(variable: ContextVar[Any], value: Any) -> None:
