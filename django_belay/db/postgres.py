@@ -516,14 +516,10 @@ def get_storage_session() -> PoolSession:
     return _storage_session
 
 
-def storage_for_worker(
-    *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
-) -> Storage:
+def storage_for_worker(**options: Any) -> Storage:
     """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
     global _storage_session
-    _storage_session = worker_session(
-        pool_size=pool_size, min_size=min_size, processes=processes, application_name=application_name
-    )
+    _storage_session = worker_session(**options)
     return _postgres_store(_storage_session, coalesce=True)
 
 
