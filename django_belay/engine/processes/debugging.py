@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 
 from django_belay._compat.debugger import patch_pdb
 from django_belay.engine.processes.parent_program import program
@@ -47,9 +47,7 @@ class _Session:
 
     def enter(self) -> None:
         run = active_run()
-        with ExitStack() as stack:
-            if run:
-                stack.enter_context(run.timeout_paused())
+        with run.timeout_paused() if run else nullcontext():
             while not self._try_enter(run):
                 time.sleep(TURN_POLL_S)
 
