@@ -171,7 +171,7 @@ def test_stored_hashes_never_change(driver, monkeypatch):
         "recipients-1": "e76b320f16a4ed1b",
         "details-1-django-0": "5d2a112706b5aa5b",
     }
-    assert (plain.hashes, plain.effects) == (None, None)
+    assert (plain.hashes, plain.argument_effects) == (None, None)
 
 
 def test_only_recipients_are_compared_after_a_django_upgrade(driver, monkeypatch):
