@@ -196,7 +196,7 @@ def _build_intent(ack: Ack, now: datetime) -> Intent:
     lease, outcome = ack.lease, ack.outcome
 
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
-        if not is_held(lease, state=row.state, attempt=row.attempt, leased_by=row.leased_by):
+        if not holds_lease(row, lease):
             return None
         return apply_outcome(
             outcome, now=now, cancel_requested=row.cancel_requested, signal_present=signal_present
@@ -211,3 +211,8 @@ def _build_intent(ack: Ack, now: datetime) -> Intent:
         locks_scope=isinstance(outcome, Continued),
         likely_state=apply_outcome(outcome, now=now, cancel_requested=False).state,
     )
+
+
+def holds_lease(row: JobRow, lease: Lease) -> bool:
+    """Return whether the job is still running under the given lease (§7)."""
+    return is_held(lease, state=row.state, attempt=row.attempt, leased_by=row.leased_by)

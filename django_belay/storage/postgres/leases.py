@@ -156,12 +156,16 @@ def _get_outcome(job: _ExpiredJob, backoff: Backoff, rescue: Rescue, now: dateti
 
 def _build_intent(job: _ExpiredJob, outcome: Outcome, now: datetime) -> Intent:
     def decide(row: JobRow, _signal_present: bool) -> Changes | None:
-        is_same_attempt = is_held(job, state=row.state, attempt=row.attempt, leased_by=row.leased_by)
-        if not (is_same_attempt and is_lease_expired(row.lease_until, now)):
+        if not _is_still_expired(row, job, now):
             return None
         return apply_outcome(outcome, now=now, cancel_requested=row.cancel_requested)
 
     return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
+
+
+def _is_still_expired(row: JobRow, job: _ExpiredJob, now: datetime) -> bool:
+    is_same_attempt = is_held(job, state=row.state, attempt=row.attempt, leased_by=row.leased_by)
+    return is_same_attempt and is_lease_expired(row.lease_until, now)
 
 
 def _build_result(job: _ExpiredJob, change: Changes | None) -> Reclaimed | None:

@@ -231,9 +231,7 @@ class PoolSession:
         """
         if connection.connected_at <= self._lost_at:
             raise psycopg.OperationalError("Discarded the connection because another connection was lost.")
-        # This raises if the server or a firewall closed the idle connection, and needs no round trip.
-        connection.pgconn.consume_input()
-        connection.pgconn.consume_input()  # The first read may return only the server's final error message.
+        _check_socket(connection)
 
     def _configure(self, connection: BoundedConnection) -> None:
         connection.connected_at = time.monotonic()
@@ -287,3 +285,9 @@ class _Loan:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._session._give_back(self._connection, error)
+
+
+def _check_socket(connection: BoundedConnection) -> None:
+    """Raise an error if the server or a firewall closed the idle connection. This needs no round trip."""
+    connection.pgconn.consume_input()
+    connection.pgconn.consume_input()  # The first read may return only the server's final error message.

@@ -5,6 +5,7 @@ outcomes. Core records need no stored response, because an insert is recognized 
 its attempt number.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -54,6 +55,11 @@ class Call:
 def build_row(request: int, result: Any, *, at: int) -> dict[str, Any]:
     """Build the table row that stores a response."""
     return {"request": request, "answer": pack(result), "at": at}
+
+
+def find_expired_keys(table: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[str]:
+    """Return the keys of the responses that are old enough to delete."""
+    return [key for key, row in table.items() if row["at"] < now_ms - IDLE_MS]
 
 
 def pack(value: Any) -> Any:

@@ -234,8 +234,7 @@ class JournalStore(JournalOperations):
         """Delete the stored responses of clients that have been idle for an hour."""
 
         def prune(txn: Transaction) -> None:
-            for key, row in self.memory.table(responses.TABLE).items():
-                if row["at"] < txn.now_ms - responses.IDLE_MS:
-                    txn.drop(responses.TABLE, key)
+            for key in responses.find_expired_keys(self.memory.table(responses.TABLE), now_ms=floor_ms(now)):
+                txn.drop(responses.TABLE, key)
 
         self._apply("forget_answers", now, prune)
