@@ -27,7 +27,6 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django_belay import conf, db
 from django_belay._compat.commits import watch_before_commit
 from django_belay._compat.django import has_execute_wrappers, is_test_block, without_execute_wrappers
-from django_belay._compat.prepared_statements import notice_discards
 from django_belay.contract.job import NewJob
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
@@ -307,7 +306,6 @@ def _is_insert(name: str) -> bool:
 
 def _binding_cursor(connection: BaseDatabaseWrapper) -> Any:
     """Return a Django cursor with server-side binding, which prepared statements require."""
-    notice_discards(connection.connection)
     cursor: Any = psycopg.Cursor(connection.connection)
     register_adapters(cursor)
     return connection.make_cursor(cursor)

@@ -6,7 +6,7 @@ The other modules only override methods: ``AMQP._create_task_sender()``, and tho
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 from celery import Celery, Task, _state, beat, bootsteps, signals
@@ -55,18 +55,6 @@ def extend_channels(app: Celery, extend: Callable[[Any], Any]) -> None:
 
     extend_component(app, "amqp", ConnectionMixin)
     app._pool = None
-
-
-def observe_sends(observe: Callable[[Celery, str], None]) -> None:
-    """Call ``observe`` when any app sends a task. Celery's signals do not identify the app."""
-    send_task = Celery.send_task
-
-    @wraps(send_task)
-    def observe_and_send(self: Celery, name: str, *args: Any, **kwargs: Any) -> Any:
-        observe(self, name)
-        return send_task(self, name, *args, **kwargs)
-
-    Celery.send_task = observe_and_send
 
 
 def get_project_apps() -> list[Celery]:

@@ -14,7 +14,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport.virtual.base import queue_declare_ok_t
 
 from django_belay._compat.django import is_test_run
-from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery import _compat, recorded_sends
 from django_belay.contrib.celery.control import purge_tasks
 from django_belay.contrib.celery.current import call_in_reach
 from django_belay.contrib.celery.inspection import find_due_tasks
@@ -34,7 +34,7 @@ def install(app: Celery) -> None:
         if _is_unlisted(sender, app):
             _report(f"The Celery app {_get_name(sender)!r}", name, OTHER_APP_HINT)
 
-    _compat.observe_sends(report_other_app)
+    recorded_sends.observers.append(report_other_app)
     _compat.extend_channels(app, partial(_extend_channel, app))
 
 

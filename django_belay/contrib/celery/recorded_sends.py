@@ -16,6 +16,8 @@ from celery.result import result_from_tuple
 
 from django_belay._api.boundary import find_running_job, running
 
+#: Each is called with the app and the task's name for every ``send_task()``. Celery's signals do not identify the app.
+observers: list[Callable[[Celery, str], None]] = []
 _is_sending: ContextVar[bool] = ContextVar("belay_is_sending_task", default=False)
 
 
@@ -31,6 +33,8 @@ def install() -> None:
 def _record(method: Callable[..., Any], describe: Callable[..., running.Task]) -> Callable[..., Any]:
     @wraps(method)
     def send_once(self: Any, /, *args: Any, **options: Any) -> Any:
+        for observe in observers if isinstance(self, Celery) else ():
+            observe(self, args[0] if args else options.get("name", ""))
         send, caller = partial(method, self, *args, **options), find_running_job()
         if caller is None or _is_sending.get():
             return send()
