@@ -2,14 +2,14 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
 
 import psycopg
 from psycopg import abc, adapt, generators
 from psycopg.errors import TransactionTimeout, error_from_result
-from psycopg.pq import ExecStatus
+from psycopg.pq import ExecStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.waiting import Wait
 from psycopg_pool import ConnectionPool
@@ -24,6 +24,51 @@ GRACE_S: Final = 5.0
 def count_handlers(connection: psycopg.Connection[Any]) -> int:
     """Return the number of notice and notification handlers that have been added to the connection."""
     return len(connection._notice_handlers) + len(connection._notify_handlers)
+
+
+@contextlib.contextmanager
+def interruptible(connection: psycopg.Connection[Any], *, pipelined: bool) -> Iterator[None]:
+    """Run a block's statements so that the caller can roll back after any exception, even a job's timeout.
+
+    psycopg would leave their results unread. Its ``pipeline()`` would also stay open, and replace the exception.
+    """
+    pgconn = connection.pgconn
+    if pgconn.pipeline_status != PipelineStatus.OFF:  # The project's own pipeline.
+        with connection.pipeline():
+            yield
+        return
+    try:
+        if pipelined:
+            connection._pipeline = psycopg.Pipeline(connection).__enter__()
+        yield
+        if connection._pipeline:
+            connection._pipeline.sync()
+            connection._pipeline = None
+            pgconn.exit_pipeline_mode()
+    except BaseException:
+        connection._pipeline = None
+        if not connection.closed and (pipelined or pgconn.transaction_status == TransactionStatus.ACTIVE):
+            _discard_results(connection)
+        raise
+
+
+def _discard_results(connection: psycopg.Connection[Any]) -> None:
+    """Wait for the statements that have been sent, and leave pipeline mode. If that fails, close the connection."""
+    pgconn = connection.pgconn
+
+    def read() -> Generator[Any, Any]:
+        if pgconn.pipeline_status != PipelineStatus.OFF:
+            pgconn.pipeline_sync()
+        yield from generators.send(pgconn)
+        while pgconn.transaction_status == TransactionStatus.ACTIVE:
+            yield from generators.fetch(pgconn)
+
+    connection._prepared.clear()  # A pipeline counts a statement as prepared before the server has seen it.
+    try:
+        connection.wait(read(), timeout=GRACE_S)
+        pgconn.exit_pipeline_mode()
+    except psycopg.Error:
+        pgconn.finish()
 
 
 class BoundedConnection(psycopg.Connection[Any]):

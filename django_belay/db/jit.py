@@ -4,7 +4,7 @@ The statements that set ``jit`` bypass Django's cursor, so they don't affect que
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import psycopg
@@ -12,6 +12,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from django_belay._compat.django import list_execute_wrappers, temporary_execute_wrapper
+from django_belay._compat.psycopg import interruptible
 from django_belay.storage.postgres.statements import statement
 
 _turned_off: set[BaseDatabaseWrapper] = set()
@@ -64,7 +65,7 @@ def turn_jit_off(raw: psycopg.Connection[Any], *, pipelined: bool = False) -> It
     """
     begins = raw.autocommit and raw.pgconn.transaction_status == TransactionStatus.IDLE
     try:
-        with _pipeline(raw) if pipelined else nullcontext():
+        with interruptible(raw, pipelined=pipelined):
             if begins:
                 raw.execute("BEGIN", prepare=False)
             raw.execute(statement("turn_jit_off"), prepare=False)
@@ -77,19 +78,3 @@ def turn_jit_off(raw: psycopg.Connection[Any], *, pipelined: bool = False) -> It
             elif raw.pgconn.transaction_status == TransactionStatus.INTRANS:
                 raw.execute(statement("restore_jit"), prepare=False)
         raise
-
-
-@contextmanager
-def _pipeline(raw: psycopg.Connection[Any]) -> Iterator[None]:
-    """Open a pipeline that raises its first error. psycopg's would log each aborted statement after it."""
-    errors: list[psycopg.Error] = []
-    try:
-        with raw.pipeline():
-            try:
-                yield
-            except psycopg.Error as error:
-                errors.append(error)
-    except psycopg.Error as error:
-        errors.append(error)
-    if errors:
-        raise errors[0]

@@ -27,6 +27,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django_belay import conf, db
 from django_belay._compat.commits import watch_before_commit
 from django_belay._compat.django import has_execute_wrappers, is_test_block, without_execute_wrappers
+from django_belay._compat.psycopg import interruptible
 from django_belay.contract.job import NewJob
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
@@ -166,7 +167,7 @@ class DjangoSession(CallersTransaction, Transaction):
         try:
             with _storage_errors():
                 begin, *cursors = [_binding_cursor(connection) for _ in ("BEGIN", *names)]
-                with raw.pipeline():
+                with interruptible(raw, pipelined=True):
                     begin.execute(_BEGIN)
                     if not all(map(has_low_estimate, names)):
                         raw.execute("SET LOCAL jit = off", prepare=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import nullcontext
+from itertools import count
 from typing import Any
 
 import psycopg
@@ -13,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_belay import db, job
 from django_belay.db import jit, postgres
-from django_belay.exceptions import StorageError
+from django_belay.exceptions import StorageError, Timeout
 from django_belay.models import Job
 from django_belay.testing import drain
 from tests.app import jobs
@@ -23,6 +24,8 @@ pytestmark = [pytest.mark.postgres, pytest.mark.django_db(transaction=True)]
 # The name is that of a real statement, which isn't among LOW_ESTIMATES.
 NAME = "find_predecessor"
 PROBE = "SELECT current_setting('jit'), 1 / %(divisor)s::int, (SELECT 1 FROM belay_jobs WHERE false)"
+# The driver doesn't wait for an answer that has already arrived.
+SLOW_PROBE = f"{PROBE}, pg_sleep(0.05)"
 
 
 def read_setting() -> str:
@@ -138,3 +141,55 @@ def test_wrapper_that_is_installed_in_the_block_stays():
         assert connection.execute_wrappers == [own]
     finally:
         connection.execute_wrappers.clear()
+
+
+def interrupt_wait(monkeypatch: pytest.MonkeyPatch, number: int, kind: type[BaseException]) -> None:
+    """Raise an exception when the driver begins to wait for the server, as a job's timeout does."""
+    raw, numbers = connection.connection, count()
+
+    def wait(operation: Any, *args: Any, **kwargs: Any) -> Any:
+        def run() -> Any:
+            try:
+                state = next(operation)
+                while next(numbers) != number:
+                    state = operation.send((yield state))
+            except StopIteration as stop:
+                return stop.value
+            raise kind
+
+        return type(raw).wait(raw, run(), *args, **kwargs)
+
+    monkeypatch.setattr(raw, "wait", wait, raising=False)
+
+
+@pytest.mark.parametrize("kind", [Timeout, TimeoutError])
+@pytest.mark.parametrize("is_together", [False, True])
+def test_interrupt_leaves_the_connection_usable(
+    session: postgres.DjangoSession,
+    monkeypatch: pytest.MonkeyPatch,
+    is_together: bool,
+    kind: type[BaseException],
+) -> None:
+    monkeypatch.setattr(postgres, "statement", lambda name: SLOW_PROBE)
+
+    def run() -> Any:
+        if is_together and session._can_pipeline():
+            return session.run_together([NAME], {"divisor": 1})[0]
+        return session.run(NAME, {"divisor": 1})
+
+    raw = connection.connection
+    run()
+    for number in count():
+        with pytest.MonkeyPatch.context() as patch:
+            interrupt_wait(patch, number, kind)
+            try:
+                run()
+            except kind:
+                pass
+            else:
+                break
+        assert raw.info.pipeline_status == psycopg.pq.PipelineStatus.OFF
+        assert raw.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+        assert read_setting() == "on"
+        assert run()[0][0] == "off"
+    assert number > 0
