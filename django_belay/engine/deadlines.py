@@ -30,6 +30,7 @@ from django_belay.contract.outcome import Awaiting
 from django_belay.records.deadlines import DEADLINE, get_deadline, get_deadline_ms
 from django_belay.records.reserved import FAILED, GAVE_UP_SCOPE, LAST_RUN, OVERDUE_SCOPE, RETRY
 from django_belay.records.step_history import has_progressed
+from django_belay.records.tenancy import get_schema
 from django_belay.records.wait_record import decode_wait_list, encode_wait_list, parse_utc_timestamp
 from django_belay.storage.base.reads import read_outlines
 
@@ -130,7 +131,7 @@ def _find_in_time(storage: Storage, records: Sequence[_Record]) -> set[int]:
         has_results = any(_have_finished(storage, job, group, deadline) for group in stored["spawns"])
         if has_results or (is_woken and job.ready_at is not None and job.ready_at <= deadline):
             found.add(job.id)
-        elif wait := decode_wait_list(stored["signals"]):
+        elif wait := decode_wait_list(stored["signals"], get_schema(job.meta)):
             awaited += [(job.id, deadline, *one) for one in wait.list_signals()]
     scopes, names = [scope for _, _, scope, _, _ in awaited], [name for *_, name, _ in awaited]
     signals = storage.find_signals(scopes, names) if awaited else []

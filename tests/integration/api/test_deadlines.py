@@ -13,6 +13,8 @@ from django_belay.engine.supervisor import overdue
 from django_belay.exceptions import Cancel, ConfigurationError, InvalidInput, JobCancelled
 from django_belay.problems import find_problems
 from django_belay.records.deadlines import get_deadline
+from django_belay.records.reserved import SCHEMA_KEY
+from django_belay.records.tenancy import to_tenant_scope
 from django_belay.registry import registry
 from django_belay.testing import drain
 from django_belay.testing._drain import _Drain
@@ -257,6 +259,20 @@ def test_late_event_gives_no_run(name, monkeypatch):
         send(handle)
     pass_time(0)
     assert state(handle) == "cancelled"
+
+
+@pytest.mark.parametrize(("sender", "expected"), [("north", "succeeded"), ("south", "cancelled")])
+def test_tenants_signal_that_came_in_time_gives_one_more_run(sender, expected):
+    def race(ctx):
+        ctx.first(go=lambda: ctx.wait_signal("go", scope="shop"), pages=lambda: wait_for_children(ctx))
+
+    handle = deploy(race, deadline="1h", meta={SCHEMA_KEY: "north"}).enqueue()
+    drain("default")
+    storage = storage_for_client().storage
+    storage.put_signal(to_tenant_scope("shop", sender), "go", None, now=conf.clock().now())
+    pass_time(5 * HOUR)
+    drain()
+    assert state(handle) == expected
 
 
 @release
