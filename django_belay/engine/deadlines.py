@@ -105,12 +105,15 @@ def _was_retrying(job: Job, steps: Sequence[Step]) -> bool:
         one.name.startswith(RETRY) and one.name[len(RETRY) :].rpartition(":")[0] not in ended for one in steps
     ):
         return True
+    failed_at = find_failure_time(job)
+    return failed_at is not None and job.await_name is None and not has_progressed(steps, since=failed_at)
+
+
+def find_failure_time(job: Job) -> datetime | None:
+    """Return the time of a job's last error, unless that was expected."""
     entries = list_entries(job.errors)[-2 if job.state == "cancelled" else -1 :]
     error = next((entry for entry in reversed(entries) if "error" in entry), {})
-    failed_at = parse_utc_timestamp(error.get("at"))
-    if failed_at is None or error.get("expected") is True or job.await_name is not None:
-        return False
-    return not has_progressed(steps, since=failed_at)
+    return None if error.get("expected") is True else parse_utc_timestamp(error.get("at"))
 
 
 def _is_last_run(job: Job, stored: dict[str, JSON]) -> bool:

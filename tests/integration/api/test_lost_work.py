@@ -1,8 +1,11 @@
 """Work that a deadline or a shared budget stops is reported once."""
 
+from datetime import timedelta
+
 import pytest
 
 from django_belay import Budget, Cost, client, conf, job, step
+from django_belay.exceptions import Snooze
 from django_belay.failures import group_failures
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -69,12 +72,33 @@ def errs_once_and_polls_a_child(ctx):
     ctx.snooze(9000)
 
 
+def errs_once_and_polls(ctx):
+    fail_once()
+    ctx.snooze(600)
+
+
+@job(kind="lost.poll", backoff=[1000])
+def poll():
+    fail_once()
+    raise Snooze(conf.clock().now() + timedelta(seconds=600))
+
+
+def waits_for_a_polling_child(ctx):
+    ctx.call(poll)
+
+
+def polls_and_then_errs(ctx):
+    if ctx.job.attempt == 2 and conf.clock().now() < ctx.job.inserted_at + timedelta(seconds=1500):
+        ctx.snooze(600)
+    raise ConnectionError
+
+
 def retries_a_step_once_and_waits(ctx):
     do("it", flaky=True)
     ctx.wait_signal("go")
 
 
-@pytest.mark.parametrize("function", [errs, errs_in_a_step, waits_for_an_erring_child])
+@pytest.mark.parametrize("function", [errs, errs_in_a_step, polls_and_then_errs, waits_for_an_erring_child])
 def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(function):
     miss_deadline(deploy(function, **OPTIONS).enqueue())
     kind = "lost.deliver" if function is waits_for_an_erring_child else "programs.main"
@@ -93,6 +117,8 @@ def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(func
         errs_once_and_waits,
         errs_once_and_sleeps,
         errs_once_and_polls_a_child,
+        errs_once_and_polls,
+        waits_for_a_polling_child,
         retries_a_step_once_and_waits,
     ],
 )
