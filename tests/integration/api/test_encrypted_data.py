@@ -15,7 +15,7 @@ from django.db import transaction
 from django_belay import Chunk, Workflow, approvals, client, job, step
 from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.calls.side_effects import SideEffects
-from django_belay.exceptions import InvalidInput, KeyUnavailable, StepTooLarge
+from django_belay.exceptions import InvalidInput, JobFailed, KeyUnavailable, StepTooLarge
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.records.encrypted_data import encrypt_value
@@ -365,6 +365,27 @@ def test_child_inherits_encryption(name):
         drain("default")
     children = [client.get_row(handle.result()) for handle in handles]
     assert [is_encrypted(one.input) for one in children] == [inherits, False]
+
+
+@committed
+@pytest.mark.parametrize(
+    ("parents", "childs", "is_shown"),
+    [(True, None, True), (True, False, True), (True, True, False), (False, True, False)],
+)
+def test_inherited_encryption_does_not_hide_a_childs_error_from_its_parent(parents, childs, is_shown):
+    child = define(lambda ctx: ctx.fail(IBAN), **({} if childs is None else {"encrypted": childs}))
+
+    def pay(ctx):
+        try:
+            ctx.call(child)
+        except JobFailed as error:
+            calls.append(IBAN in str(error))
+            raise
+
+    handle = define(pay, encrypted=parents).enqueue()
+    drain()
+    assert (handle.refresh().state, calls) == ("failed", [is_shown])
+    assert bool(markers.find_text(IBAN)) == (childs is False)
 
 
 # Key services

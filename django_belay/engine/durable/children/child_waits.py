@@ -34,7 +34,7 @@ from django_belay.records.child_work import (
     read_spawns,
 )
 from django_belay.records.compensations import DECLARED
-from django_belay.records.encrypted_errors import read_job_error
+from django_belay.records.encrypted_errors import decrypt_errors, read_job_error
 from django_belay.records.erasure import check_result_not_erased
 from django_belay.records.lines import may_have_turn
 from django_belay.records.messages import get_first_id
@@ -384,12 +384,15 @@ def _decode_result(job_run: DurableRun, outcome: ChildOutcome) -> JSON:
         value = unprotect(job_run, envelope.decode(outcome.result))
         check_result_not_erased(outcome.job_id, value)
         return value
+    # A child that only inherits encryption hides nothing from its parent, whose own errors are encrypted.
+    definition, keys = job_run.services.registry.find(outcome.kind), job_run.steps.keys
+    is_inherited = job_run.steps.is_secret and definition and not definition.options.encrypted
     return read_job_error(
         outcome.job_id,
         outcome.kind,
         outcome.state,
-        outcome.errors,
-        job_run.steps.keys,
+        decrypt_errors(outcome.errors, keys) if is_inherited else outcome.errors,
+        keys,
         attempt=outcome.attempt,
         max_attempts=outcome.max_attempts,
     )
