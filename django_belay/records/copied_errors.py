@@ -6,7 +6,8 @@ An ancestor's own error may repeat the child's in any form, so nothing is search
 - The texts of the exceptions that its steps have recorded, and of the child's recorded outcome. These stay while any
   ancestor is unfinished, because a replay must read what earlier runs did.
 
-Its step values, result, events and published value belong to the application, and stay. The cleanup jobs of the
+Its step values, result, events and published value belong to the application, and stay. So does an exception that it
+caught from a step that has no part in the child, because a retry or a fork branches on it again. The cleanup jobs of the
 ancestors, and the forks that kept the child's outcome, count as ancestors.
 """
 
@@ -20,8 +21,10 @@ from django_belay.contract.doom import DOOMED
 from django_belay.contract.encryption import ENCRYPTED_MARKER
 from django_belay.contract.error_entry import get_automatic_reason
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
+from django_belay.exceptions import ChildrenFailed
 from django_belay.records.cleanup import ERROR, IDLE_REASONS
 from django_belay.records.erasure import ERASED_TEXT
 from django_belay.records.messages import get_first_id
@@ -33,8 +36,10 @@ from django_belay.records.reserved import (
     FAILED,
     LOG_SIGNAL,
     RETRY,
+    SPAWN,
     STEP_ERRORS,
 )
+from django_belay.records.step_history import unwrap, without_try
 
 SIGNALS: Final = (LOG_SIGNAL, STEP_ERRORS)
 #: The steps that have an exception, and those that have the outcomes of child jobs.
@@ -92,6 +97,8 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
         if job.id == child.parent_id or child.state != "succeeded"
     )
     is_replayed = not all(is_terminal(job.state) for job in ancestors)
+    keys = (job.unique_key or "" for job in (*links, *ancestors))
+    spawns = [key.split(":", 2)[-1] for key in keys if key.startswith(SPAWN)]
     for job in ancestors:
         for data in (Data("errors", "", job.errors), *stored[job.id]):
             value = data.value
@@ -101,11 +108,23 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
                 record = old = envelope.decode_or_opaque(value)
                 if data.name == f"{CHILD}{links[0].id}" and is_terminal(job.state) and record.get("result"):
                     record = {**record, "result": base64.b64encode(ERASED_TEXT.encode()).decode()}
-                if has_failed and not is_replayed:
+                if has_failed and not (is_replayed or _is_own_data(data.name, record, spawns)):
                     record = _erase_record(record, ids)
                 value = value if record == old else envelope.encode(record)
             if value != data.value:
                 yield job.id, data._replace(value=value)
+
+
+def _is_own_data(name: str, record: JSON, spawns: Sequence[str]) -> bool:
+    """Return whether a record is the outcome of a step that neither made one of the spawns nor waited for child jobs."""
+    name = name.split(":", 2)[2] if name.startswith(AGAIN) else name
+    if not name.startswith(FAILED):
+        return not is_reserved(name)
+    match unwrap(record):
+        case {"error": {"type": ChildrenFailed.__name__}}:
+            return False
+    path = without_try(name.removeprefix(FAILED))
+    return not any(spawn.startswith(f"{path}/") for spawn in spawns)
 
 
 def _erase_entries(errors: JSON) -> JSON:

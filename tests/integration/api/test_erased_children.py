@@ -59,6 +59,19 @@ def carries_on(ctx, name):
     do("rest")
 
 
+def calls_in_a_named_step(ctx, name):
+    with suppress(RuntimeError):
+        ctx.step("greet", lambda: wraps(ctx, name))
+    do("rest")
+
+
+def waits_in_a_step(ctx, name):
+    ctx.spawn("greet", greet, {"name": name})
+    with suppress(ChildrenFailed):
+        step(max_attempts=2)(lambda: ctx.wait_children("greet"))()
+    do("rest")
+
+
 def has_a_grandchild(ctx, name):
     with suppress(JobFailed):
         step(lambda: ctx.call(middle, name))()
@@ -113,6 +126,8 @@ def get_child(name):
         fails,
         wraps,
         carries_on,
+        calls_in_a_named_step,
+        waits_in_a_step,
         has_a_grandchild,
         quotes_in_its_error,
         quotes_in_its_log,
@@ -218,3 +233,36 @@ def test_retried_parent_reads_its_erased_records():
     get_child("Ada B").erase_payload()
     parent.retry()
     assert (finish(parent), done[-2:]) == ("succeeded", [("$erased", "$erased"), "rest"])
+
+
+class Declined(Exception):
+    def __init__(self, code):
+        super().__init__(code)
+        self.code = code
+
+
+def declines(ctx):
+    raise Declined("expired card")
+
+
+def declines_after_another_child(ctx):
+    describe_failure(ctx, "Bob C")
+    declines(ctx)
+
+
+@pytest.mark.parametrize("function", [declines, declines_after_another_child])
+def test_retried_parent_replays_the_exceptions_of_its_other_steps(function):
+    def main(ctx):
+        with suppress(ChildrenFailed):
+            step(fails, max_attempts=1)(ctx, "Ada B")
+        try:
+            step(function, max_attempts=1)(ctx)
+        except Declined as error:
+            done.append((error.code, str(error)))
+        do_in_retry("rest")
+
+    parent = start(main, max_attempts=1)
+    get_child("Ada B").erase_payload()
+    assert "Ada B" not in read_all(parent.id)
+    parent.retry()
+    assert (finish(parent), done[-2:]) == ("succeeded", [("expired card", "expired card"), "rest"])
