@@ -299,7 +299,7 @@ class SpawnChanged(BelayError):
 
 
 class PayloadErased(BelayError, ValueError):
-    """A job cannot continue because its payload, or a child job's result, was erased."""
+    """A job's payload, or a result that is read, was erased."""
 
 
 class StepReused(BelayError, ValueError):

@@ -27,6 +27,7 @@ from django_belay.inputs import return_codec
 from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_seconds
 from django_belay.records.encrypted_data import read_result
 from django_belay.records.encrypted_errors import read_job_error
+from django_belay.records.erasure import check_result_not_erased
 from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
 from django_belay.storage.base.continuations import follow, get_latest
@@ -67,6 +68,7 @@ def await_result(job_id: int | str, *, timeout: Duration | None = None) -> JSON:
         BudgetExceeded: The job failed because it exceeded its budget.
         ResultTimeout: The job did not finish in time. It is not cancelled.
         JobNotFound: The job does not exist.
+        PayloadErased: The job's result was erased.
         ConfigurationError: The wait might never end. Either the current transaction enqueued or changed
             the job, or there is no timeout inside a transaction or for a job that only a test can see.
     """
@@ -208,9 +210,11 @@ def reject_wait_for_test_job(job_id: int) -> None:
 
 
 def _result_or_raise(job: Job) -> JSON:
-    if job.state == "succeeded":
-        return read_result(job.result, conf.get().encryption_keys)
-    raise read_error(job)
+    if job.state != "succeeded":
+        raise read_error(job)
+    value = read_result(job.result, conf.get().encryption_keys)
+    check_result_not_erased(job.id, value)
+    return value
 
 
 def read_error(job: Job) -> JobError:

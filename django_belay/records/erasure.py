@@ -61,7 +61,7 @@ def check_input_not_erased(job_id: int, input: Any) -> None:
         )
 
 
-def check_result_not_erased(child_id: int, result: Any) -> None:
-    """Raise ``PayloadErased`` if a child job's result was erased."""
+def check_result_not_erased(job_id: int, result: Any) -> None:
+    """Raise ``PayloadErased`` if a job's result was erased, so that nobody takes the placeholder for it."""
     if result == ERASED:
-        raise PayloadErased(f"The result of child job {child_id} was erased. Enqueue a new job.")
+        raise PayloadErased(f"The result of job {job_id} was erased. Enqueue a new job.")

@@ -6,12 +6,14 @@ from io import StringIO
 from uuid import UUID
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_belay import Chunk, Unique, Workflow, client, conf, job, schedules, step
 from django_belay._api.enqueue import JobBuilder, insert_many
 from django_belay.engine.enqueueing.tags import tag_enqueued
+from django_belay.exceptions import PayloadErased
 from django_belay.testing import drain, override_belay, simulated_time
 from tests.app.tasks import task
 from tests.integration import markers
@@ -157,6 +159,7 @@ ENQUEUES = {
     "others": lambda: (rebuild.using(run_after="1d").enqueue(), bill.using(run_after="1d").enqueue(8)),
     "erasure": lambda: offboard.enqueue(7),
     "failed parent": lambda: pay_out.enqueue("seller"),
+    "shared": lambda: bill_seller.using(unique=Unique(within="1d")).enqueue("seller"),
     "failed member": as_failing_workflow,
 }
 
@@ -262,6 +265,24 @@ def test_an_enqueued_job_without_arguments_or_with_its_own_tag_is_left_alone():
     drain()
     assert erase().endswith("1 done, 0 remaining\n")
     assert len(client.list_jobs(states=["ready"])) == 2
+
+
+@pytest.mark.parametrize("read", ["result", "typed_result", "aresult"])
+def test_the_placeholder_of_an_erased_job_is_not_its_result(read):
+    """Another customer's job may have found the erased job as a duplicate."""
+    check_out.enqueue(7, "shared")
+    drain()
+    erase()
+    method = getattr(ENQUEUES["shared"](), read)
+    with pytest.raises(PayloadErased, match="The result of job"):
+        (async_to_sync(method) if read == "aresult" else method)(timeout=0)
+
+
+def test_an_erased_job_that_returned_nothing_can_be_awaited():
+    handle = check_out.enqueue(7, "enqueue")
+    drain()
+    erase()
+    assert (is_erased(handle), handle.result(timeout=0)) == (True, None)
 
 
 @pytest.mark.release
