@@ -26,7 +26,7 @@ UNSAFE_MODULES = {
 }  # fmt: skip
 #: Modules that import one of those, mostly multiprocessing, whose connections pickle their messages.
 PICKLED = {
-    "_compat/cpython.py:<module>": "only wraps the start of a process",
+    "_compat/cpython.py:patch_program_starters": "only wraps the start of a process",
     "_compat/process_forks.py:<module>": "only runs the fork and exit handlers of multiprocessing",
     "_compat/thread_pools.py:bind_pool_calls": "only wraps the methods of a pool",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
