@@ -10,7 +10,8 @@ _TABLES = {("numpy", "ndarray"), ("pandas", "NDFrame"), ("openpyxl", "Workbook")
 
 
 def find_table_type(value: object) -> str | None:
-    return _find_base(type(value))
+    cls: type = type(value)
+    return _find_base(cls)
 
 
 @lru_cache(maxsize=256)

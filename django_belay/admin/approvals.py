@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
 JOBS_PER_PAGE: Final = 20
 
-APPROVED: Final = gettext_noop("Approved request %(request)s of job %(job)s.")
-REJECTED: Final = gettext_noop("Rejected request %(request)s of job %(job)s.")
+_APPROVED: Final = gettext_noop("Approved request %(request)s of job %(job)s.")
+_REJECTED: Final = gettext_noop("Rejected request %(request)s of job %(job)s.")
 
 
 class AnswerForm(forms.Form):
@@ -108,7 +108,7 @@ def _answer(model_admin: ApprovalAdmin, request: HttpRequest) -> HttpResponse:
         answer.add_error(None, str(error))
         return _render(model_admin, request, job_only, answer)
     else:
-        text = APPROVED if decision == "approve" else REJECTED
+        text = _APPROVED if decision == "approve" else _REJECTED
         # The log names the request by its ID, because reading it needs no permission to view payloads.
         log_changes(request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data)
         name = quote_prompt(shown.prompt) if shown and shown.prompt else data["request"]

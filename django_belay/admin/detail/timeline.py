@@ -17,7 +17,6 @@ from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay._api.privacy import mask_keys
 from django_belay._api.timezones import to_utc
-from django_belay.admin.approvals import APPROVED, REJECTED
 from django_belay.admin.detail.job_urls import JobUrls
 from django_belay.admin.error_display import describe_error, get_error_message, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens
@@ -62,7 +61,10 @@ MAX_INLINE_TEXT: Final = 2_000
 
 #: The admin log messages that the timeline recognizes.
 _RETRIED: Final = (gettext_noop("Retried."), "Retried through MCP.")
-_ANSWERED: Final = (APPROVED, REJECTED)
+_ANSWERED: Final = (
+    gettext_noop("Approved request %(request)s of job %(job)s."),
+    gettext_noop("Rejected request %(request)s of job %(job)s."),
+)
 
 #: The value of a record that was deleted while the page was being read.
 _GONE: Final = {"size": None, "content": None}

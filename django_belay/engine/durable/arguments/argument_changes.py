@@ -331,7 +331,7 @@ class Argument:
     def iter_sets(self, effects: Mapping[str, Any]) -> Iterator[Change]:
         """Yield each change that a step has made to the attributes of an object."""
         # Releases up to 2.0 stored one change, which had replaced the values.
-        sets = [[*effects["set"], None]] if "set" in effects else effects.get("sets", ())
+        sets: Any = [[*effects["set"], None]] if "set" in effects else effects.get("sets", ())
         for index, names, before, added in sets:
             if index < len(self.watched):
                 item, is_replaced = self.watched[index].value, added is None
