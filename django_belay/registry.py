@@ -6,7 +6,7 @@ Workers only run functions that ``@job`` has registered. They never import a pat
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
@@ -232,6 +232,12 @@ class Registry:
             self._by_kind[name] = definition
         if self.on_register is not None:
             self.on_register(definition)
+
+    def keep_modules(self, modules: Container[str]) -> None:
+        """Remove the definitions of all other modules."""
+        self._by_kind = {
+            name: one for name, one in self._by_kind.items() if one.function.__module__ in modules
+        }
 
     def find(self, kind: str) -> JobDefinition | None:
         """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's."""

@@ -81,6 +81,8 @@ def _try_import(module: str) -> None:
             import_module(module)
         except (Exception, SystemExit) as error:
             import_errors[module] = error
+            # The jobs above the failing line would run without the rest of their module.
+            registry.keep_modules(sys.modules)
 
 
 def log_import_errors() -> None:

@@ -212,6 +212,22 @@ def test_library_that_cannot_be_imported_stops_nothing(stock):
     assert "Traceback" in stock.manage("check", check=False).stderr
 
 
+@pytest.mark.parametrize("decorator", ["django.tasks import task", "django_belay import job"])
+def test_jobs_of_a_partly_imported_module_wait_for_a_worker_that_can_import_it(stock, decorator):
+    pytest.importorskip(decorator.split()[0])
+    code = f"import os\nfrom {decorator}\n@{decorator.split()[-1]}\ndef early(): return KEY\nKEY = os.environ['KEY']"
+    stock.write("shop/tasks.py", code)
+    settings = (stock.path / "config/settings.py").read_text()
+    if "tasks" in decorator:
+        settings += 'TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}\n'
+    stock.write("config/settings.py", settings)
+    stock.environment["KEY"] = "key"
+    stock.manage("shell", "-c", "from shop.tasks import early; early.enqueue()")
+    del stock.environment["KEY"]
+    assert "Could not load shop.tasks" in stock.manage("belay_worker", "--once").stderr
+    assert [(job["state"], job["errors"]) for job in stock.jobs()] == [("ready", [])]
+
+
 def test_enqueue_starts_the_journal_owner_with_django_configurations(stock):
     manage = (stock.path / "manage.py").read_text()
     stock.write("manage.py", manage.replace("django.core.management", "configurations.management"))
