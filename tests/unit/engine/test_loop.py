@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from django_belay import _platform
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.loop import Loop
 from django_belay.engine.processes.ipc import Channel, ChannelClosed, Message
@@ -115,7 +116,7 @@ def channels() -> Iterator[tuple[Channel, Channel]]:
 def test_send_timeout_closes_channel(channels: tuple[Channel, Channel]) -> None:
     """Half a message would garble all later ones, so the channel is closed instead."""
     left, right = channels
-    left.set_send_timeout(0.05)
+    _platform.channels.set_timeout(left.sock, socket.SO_SNDTIMEO, 0.05)
     sent = 0
 
     def send_until_full() -> None:
