@@ -299,7 +299,7 @@ class SpawnChanged(BelayError):
 
 
 class PayloadErased(BelayError, ValueError):
-    """A job's payload, or a result that is read, was erased."""
+    """A job's payload or result is needed, but was erased."""
 
 
 class StepReused(BelayError, ValueError):

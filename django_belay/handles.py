@@ -167,6 +167,7 @@ class JobHandle(Generic[R_co]):
 
         Raises:
             JobError: The job failed, was cancelled, or did not finish in time.
+            PayloadErased: The job's result was erased.
         """
         return results.await_result(self.id, timeout=timeout)
 

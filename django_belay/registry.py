@@ -234,7 +234,7 @@ class Registry:
             self.on_register(definition)
 
     def keep_modules(self, modules: Container[str]) -> None:
-        """Remove the definitions of all other modules."""
+        """Remove each definition whose function is not in one of these modules."""
         self._by_kind = {
             name: one for name, one in self._by_kind.items() if one.function.__module__ in modules
         }

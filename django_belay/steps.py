@@ -108,8 +108,8 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``rate_key``: For the limits per key, the parameter that holds the key, or a callable that computes it from
       the arguments.
     - ``estimate``: The ``Cost`` that counts against quotas of tokens and caps until the actual cost is known, or a
-      callable that computes it from the arguments. Defaults to a fixed ``cost``, or under a cap to the key's highest
-      cost in the period.
+      callable that computes it from the arguments. Defaults to ``cost``. If ``cost`` is a callable, a cap
+      uses the cost of the key's most expensive call in the period instead.
     - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
     - ``retry_for``: How long exceptions are retried, counted from the first. Use it in place of ``max_attempts``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 3.

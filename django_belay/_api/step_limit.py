@@ -42,7 +42,7 @@ def _get_key(step: StepDefinition, arguments: Mapping[str, Any], job: Job) -> tu
         raise ConfigurationError(
             f"The rate_key of step {step.name!r} must give {KEY_TYPES}, got {type(value).__name__}."
         )
-    # Any string can be a credential, such as a webhook's URL, unless the job already shows it.
+    # Any string can be a credential, such as a webhook's URL, unless the job's input or meta shows it.
     fields = [*job.meta.items(), *(job.input.items() if isinstance(job.input, dict) else ())]
     shown = [field for name, field in fields if not is_secret_name(name)]
     is_unknown = isinstance(value, str) and value not in shown

@@ -7,7 +7,7 @@ An ancestor's own error may repeat the child's in any form, so nothing is search
   ancestor is unfinished, because a replay must read what earlier runs did.
 
 Its step values, result, events and published value belong to the application, and stay. So does an exception that it
-caught from a step that has no part in the child, because a retry or a fork branches on it again. The cleanup jobs of the
+caught from a step unrelated to the child, because a retry or a fork must take the same branch. The cleanup jobs of the
 ancestors, and the forks that kept the child's outcome, count as ancestors.
 """
 

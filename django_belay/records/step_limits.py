@@ -159,7 +159,7 @@ class LimitedCall:
     Attributes:
         run: The ``leased_by`` of its job.
         hold: The name of its holds.
-        has_cost_function: Whether only its result says what it costs.
+        has_cost_function: Whether its cost is computed from its result.
         enclosing: The holds of the steps around it, whose estimates don't count against it.
         has_turn: Whether it need not leave room for the estimates at the front of a line.
     """

@@ -41,7 +41,10 @@ class Command(output.PrintingCommand):
             help="Concurrency per process. A range enables adaptive concurrency.",
         )
         put.add_argument(
-            "--global-limit", type=arguments.integer, metavar="N", help="Concurrency across all workers."
+            "--global-limit",
+            type=arguments.integer,
+            metavar="N",
+            help="Concurrency across all workers. With a partition, it applies to each key.",
         )
         put.add_argument(
             "--rate",

@@ -1,4 +1,4 @@
-"""Open the storage's own connections: for the worker's pool, LISTEN and the migration lock. Detect poolers."""
+"""Open the storage's own connections, for the worker's pool, LISTEN and the migration lock, and detect poolers."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias

@@ -103,7 +103,7 @@ class Argument:
     Attributes:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
         watched: The objects whose attributes the step may set: ``self``, saved instances, plain objects, tables and closures.
-        passed: Those of them that the step doesn't reach only through an attribute or a variable.
+        passed: The watched objects, except those that the step reaches only through an attribute or a variable.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
         instances: The model instances in the argument, including those of watched objects and of model forms.
         restored_fields: The fields that a replay restores, by the ID of their instance. See ``new_instances.py``.
@@ -113,7 +113,7 @@ class Argument:
         streams: The files and iterators that the step can use through the argument.
     """
 
-    #: The number of items in the outline of an attribute or a variable, and of the tables that are watched.
+    #: The most items in the outline of an attribute or a variable. It also limits the number of watched tables.
     room = MAX_ITEMS
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
@@ -367,7 +367,10 @@ class Argument:
 def _describe_change(
     before: dict[str, Any], now: dict[str, Any], names: list[str]
 ) -> tuple[str, dict[str, int] | None]:
-    """Return a hash of the former outlines or, if these don't show the change, of the values, and the added items."""
+    """Return a hash of the former state and the items that were added in place, or ``None`` if a value was replaced.
+
+    The hash covers the outlines, or the whole values if the outlines don't show the change.
+    """
     former = {name: _get_value(before.get(name)) for name in names}
     digest = _hash_attributes(before, names)
     if all(former[name] is _get_value(now.get(name)) for name in names):

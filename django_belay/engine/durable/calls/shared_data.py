@@ -15,9 +15,10 @@ compares only a container that may have been changed twice, and that none of its
 variable that has no hash must have changed by the time that the job does new work. If the job only adds to it, it must also
 have the items that it gained during the replayed steps once the job starts a step alone, or returns.
 
-A new step or the job could also hide a lost change by adding to the same counter. Without a hash, a replaced attribute of
-an argument must therefore differ from its former value as soon as the step is replayed. If any other counter is as a new
-step left it, the job starts again. That run replays both steps, and has only the job's own changes.
+A new step or the job could also hide a lost change by adding to the same counter. If there is no hash, an attribute
+that a step has replaced in an argument must therefore differ from its former value as soon as that step is replayed.
+If any other value lacked a change and is still as a new step left it, the job starts a new run. That run replays both
+steps, so the value has only the job's own changes.
 """
 
 from __future__ import annotations
@@ -65,8 +66,8 @@ class SharedValue:
         keys: The names that the calls have for it, in the order in which they ended.
         is_live: Whether it has changed during a step that this run did not replay.
         was_lost: Whether it lacked a replayed step's change when the job got that step's outcome.
-        left_by: Since then, the new step that has left it with each hash.
-        is_replaced: Whether the attribute has got another object during a step.
+        left_by: For each hash that it has had after a new step since then, the name of that step.
+        is_replaced: Whether another object was assigned to the attribute during a step.
         may_repeat: Whether a patch has changed it while other code was on its way to doing the same, once that is known.
         added: The items that it gained during the replayed steps.
         seen: The items that it has had in this run, and ``first`` is the object that had them first.
@@ -101,9 +102,8 @@ class SharedValue:
 
     def compute_hash(self) -> str:
         room = MAX_ITEMS if self.name and not self.is_replaced else _MAX_ITEMS
-        has_order = self.is_replaced and not isinstance(
-            self.holder, FunctionType
-        )  # A step may have sorted it.
+        # A step may have replaced the attribute with a sorted copy.
+        has_order = self.is_replaced and not isinstance(self.holder, FunctionType)
         try:
             data = outline(self.value, room)
             return fingerprint(data if has_order else _without_order(data))
@@ -176,7 +176,7 @@ class SharedData:
             self._settle(calls, calls.sequence.position)
 
     def restart_if_hidden(self, calls: Calls) -> None:
-        """Start again if a new step may hide a lost change. That step must be recorded, so that this can't recur."""
+        """Start a new run if a new step may hide a lost change. That step must be recorded, or the job would loop."""
         for shared in list(self.pending.values()):
             is_recorded = any(step in calls.history.steps for step in shared.left_by.values())
             if is_recorded and shared.compute_hash() in shared.left_by:

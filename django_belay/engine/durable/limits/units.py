@@ -143,7 +143,7 @@ class Units:
         return [row for limit in self._asked for row in limit.list_slices(unit, at)]
 
     def note_cost(self, cost: CostOption, value: Any) -> Any:
-        """Return the cost of a result, which replaces the estimate unless it has only dollars."""
+        """Return the cost of a result, which replaces the estimated tokens unless it gives only dollars."""
         price = cost(value) if callable(cost) else cost
         if isinstance(price, Cost) and (price.tokens or not price.usd_micros):
             self._actual_tokens = price.tokens

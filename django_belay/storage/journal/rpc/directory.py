@@ -36,6 +36,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
 from django_belay.storage.journal.store.ids import IDS_PER_S
 
+#: The user ID of root.
 ROOT: Final = 0
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
