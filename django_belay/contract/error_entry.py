@@ -46,7 +46,7 @@ OUT_OF_TIME: Final = "out_of_time"
 IN_HANDLER: Final = "in_handler"
 
 _MISMATCH: Final = "_belay_mismatch"
-_STEPS: Final = "_belay_steps"
+STEPS_KEY: Final = "_belay_steps"
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
 _CIPHERTEXT: Final = re.compile(r"[A-Za-z0-9+/=]{1,70000}")
@@ -128,8 +128,8 @@ def _location_field(error: BaseException) -> dict[str, JSON]:
 
 def note_step(error: BaseException, steps: Sequence[str]) -> None:
     """Mark an exception with the names of the steps that it was raised in, outermost first."""
-    if vars(error).get(_STEPS, [])[: len(steps)] != list(steps):
-        vars(error)[_STEPS] = list(steps)
+    if vars(error).get(STEPS_KEY, [])[: len(steps)] != list(steps):
+        vars(error)[STEPS_KEY] = list(steps)
 
 
 def note_mismatch(error: BaseException, recorded: str, called: str) -> None:
@@ -139,17 +139,18 @@ def note_mismatch(error: BaseException, recorded: str, called: str) -> None:
 
 def step_field(error: BaseException) -> dict[str, JSON]:
     """Return an entry's ``steps`` field, if the exception or its direct cause came from a step."""
-    while _STEPS not in vars(error) and isinstance(error, BaseExceptionGroup):
+    while STEPS_KEY not in vars(error) and isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     sources = (error, error.__cause__, error.__context__)
-    return next(({"steps": vars(e)[_STEPS]} for e in sources if e is not None and _STEPS in vars(e)), {})
+    marked = (one for one in sources if one is not None and STEPS_KEY in vars(one))
+    return next(({"steps": vars(one)[STEPS_KEY]} for one in marked), {})
 
 
 def _handler_field(error: BaseException) -> dict[str, JSON]:
     """Return an entry's ``IN_HANDLER``, if ``step_field()`` has only the exception's implicit context to go by."""
     if isinstance(error, StepMismatch) and not isinstance(error.__context__, Exception):
         return {}  # The engine has unwound the step with an interrupt, and raised this error for it.
-    is_own = _STEPS in vars(error) or isinstance(error, BaseExceptionGroup) or error.__suppress_context__
+    is_own = STEPS_KEY in vars(error) or isinstance(error, BaseExceptionGroup) or error.__suppress_context__
     return {IN_HANDLER: True} if not is_own and step_field(error) else {}
 
 

@@ -19,12 +19,12 @@ from typing import Final, Literal, NamedTuple
 from django_belay.contract import envelope
 from django_belay.contract.doom import DOOMED
 from django_belay.contract.encryption import ENCRYPTED_MARKER
-from django_belay.contract.error_entry import get_automatic_reason
+from django_belay.contract.error_entry import STEPS_KEY, get_automatic_reason
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
-from django_belay.exceptions import ChildrenFailed
+from django_belay.exceptions import BudgetExceeded, ChildrenFailed, JobCancelled, JobFailed
 from django_belay.records.cleanup import ERROR, IDLE_REASONS
 from django_belay.records.erasure import ERASED_TEXT
 from django_belay.records.messages import get_first_id
@@ -46,6 +46,7 @@ SIGNALS: Final = (LOG_SIGNAL, STEP_ERRORS)
 EXCEPTIONS: Final = (AGAIN, ERROR, FAILED, RETRY)
 OUTCOMES: Final = (CHILD, CHILD_FAILURES)
 
+_JOB_ERRORS: Final = (JobFailed.__name__, JobCancelled.__name__, BudgetExceeded.__name__)
 _TEXT_KEYS: Final = ("error", "reason", "detail", "traceback")
 #: The values of ``_TEXT_KEYS`` that are codes instead of messages. They stay, because the engine reads them.
 _CODES: Final = ("lease_expired", "budget_exceeded", "cancelled", CANCEL_REQUESTED, DOOMED, *IDLE_REASONS)
@@ -108,23 +109,42 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
                 record = old = envelope.decode_or_opaque(value)
                 if data.name == f"{CHILD}{links[0].id}" and is_terminal(job.state) and record.get("result"):
                     record = {**record, "result": base64.b64encode(ERASED_TEXT.encode()).decode()}
-                if has_failed and not (is_replayed or _is_own_data(data.name, record, spawns)):
+                if has_failed and not (is_replayed or _is_own_data(data.name, record, spawns, ids)):
                     record = _erase_record(record, ids)
                 value = value if record == old else envelope.encode(record)
             if value != data.value:
                 yield job.id, data._replace(value=value)
 
 
-def _is_own_data(name: str, record: JSON, spawns: Sequence[str]) -> bool:
-    """Return whether a record is the outcome of a step that neither made one of the spawns nor waited for child jobs."""
+def _is_own_data(name: str, record: JSON, spawns: Sequence[str], ids: Container[int]) -> bool:
+    """Return whether a record is the outcome of a step that is unrelated to these spawns and jobs."""
     name = name.split(":", 2)[2] if name.startswith(AGAIN) else name
     if not name.startswith(FAILED):
         return not is_reserved(name)
+    paths = [without_try(name.removeprefix(FAILED))]
     match unwrap(record):
         case {"error": {"type": ChildrenFailed.__name__}}:
             return False
-    path = without_try(name.removeprefix(FAILED))
-    return not any(spawn.startswith(f"{path}/") for spawn in spawns)
+        case {"error": {"type": type_name, **fields}} if ENCRYPTED_MARKER in fields:
+            if type_name in _JOB_ERRORS:  # Its job is unknown.
+                return False
+        case {"error": {"attributes": attributes}} if STEPS_KEY in attributes:
+            # The name of a nested ctx.step() doesn't begin with that of the outer step.
+            paths += [json.loads(item[1]) for item in attributes[STEPS_KEY][1] if item]
+    has_spawned = any(spawn.startswith(f"{path}/") for spawn in spawns for path in paths)
+    return not (has_spawned or _holds_job_error(record, ids))
+
+
+def _holds_job_error(value: JSON, ids: Container[int]) -> bool:
+    """Return whether a record has the ``JobError`` of one of the jobs, if only as the cause of another exception."""
+    match value:
+        case {"type": type_name, "attributes": {"job_id": ["int", job_id]}} if type_name in _JOB_ERRORS:
+            return int(job_id) in ids
+        case dict():
+            return any(_holds_job_error(item, ids) for item in value.values())
+        case list():
+            return any(_holds_job_error(item, ids) for item in value)
+    return False
 
 
 def _erase_entries(errors: JSON) -> JSON:

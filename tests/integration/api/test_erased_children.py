@@ -72,6 +72,32 @@ def waits_in_a_step(ctx, name):
     do("rest")
 
 
+def calls_in_nested_named_steps(ctx, name):
+    def inner():
+        raise RuntimeError(describe_failure(ctx, name))
+
+    with suppress(RuntimeError):
+        ctx.step("outer", lambda: ctx.step("inner", inner))
+    do("rest")
+
+
+def calls_in_a_step_with_a_long_name(ctx, name):
+    with suppress(JobFailed):
+        ctx.step("x" * 250, lambda: ctx.call(middle, name))
+    do("rest")
+
+
+def collects_in_a_step(ctx, name):
+    def collect():
+        [error] = ctx.wait_children("greet", return_exceptions=True)
+        raise RuntimeError("Not greeted.") from error
+
+    ctx.spawn("greet", greet, {"name": name})
+    with suppress(RuntimeError):
+        ctx.step("collect", collect)
+    do("rest")
+
+
 def has_a_grandchild(ctx, name):
     with suppress(JobFailed):
         step(lambda: ctx.call(middle, name))()
@@ -128,6 +154,9 @@ def get_child(name):
         carries_on,
         calls_in_a_named_step,
         waits_in_a_step,
+        calls_in_nested_named_steps,
+        calls_in_a_step_with_a_long_name,
+        collects_in_a_step,
         has_a_grandchild,
         quotes_in_its_error,
         quotes_in_its_log,
@@ -162,6 +191,18 @@ def test_encrypted_ancestor_loses_its_errors_and_log():
     ]
     assert (len(records), any(b'"$enc"' in one for one in records)) == (2, False)
     assert ("$enc" in repr(parent.refresh().job.errors), storage.get_logs([parent.id])) == (False, [None])
+
+
+def test_encrypted_ancestor_loses_a_childs_error_that_left_nested_steps():
+    def main(ctx):
+        with suppress(JobFailed):
+            ctx.step("outer", lambda: ctx.step("inner", lambda: ctx.call(greet, "Ada B")))
+
+    parent = start(main, encrypted=True)
+    finish(parent)
+    client.list_jobs(kind="erased.greet")[0].erase_payload()
+    steps = storage_for_client().storage.get_steps(parent.id)
+    assert [b'"$enc"' in one.value for one in steps if one.name.startswith("$failed")] == [False]
 
 
 def test_ancestor_keeps_its_own_data_and_the_classes_of_its_errors():
