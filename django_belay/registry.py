@@ -6,7 +6,9 @@ Workers only run functions that ``@job`` has registered. They never import a pat
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
@@ -205,6 +207,7 @@ class Registry:
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
+        self._broken_modules: set[str] = set()
         self.on_register: Callable[[JobDefinition], None] | None = None
         #: Imports the project's jobs, for the ``ready()`` of an app that comes before this one.
         self.discover: Callable[[], None] | None = None
@@ -233,11 +236,20 @@ class Registry:
         if self.on_register is not None:
             self.on_register(definition)
 
-    def keep_modules(self, modules: Container[str]) -> None:
-        """Remove each definition whose function is not in one of these modules."""
-        self._by_kind = {
-            name: one for name, one in self._by_kind.items() if one.function.__module__ in modules
-        }
+    @contextmanager
+    def importing(self) -> Iterator[None]:
+        """Hide the jobs of a module that fails to import in a block, because they would run without the rest of it."""
+        earlier = self._by_kind.copy()
+        try:
+            yield
+        except BaseException:
+            added = [one for name, one in self._by_kind.copy().items() if one is not earlier.get(name)]
+            self._broken_modules |= {one.function.__module__ for one in added} - sys.modules.keys()
+            raise
+
+    def _is_usable(self, definition: JobDefinition) -> bool:
+        module = definition.function.__module__
+        return module not in self._broken_modules or module in sys.modules  # A later import may succeed.
 
     def find(self, kind: str) -> JobDefinition | None:
         """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's."""
@@ -247,7 +259,8 @@ class Registry:
             self.load()
             if self.adopt_task is not None and kind not in self._by_kind:
                 self.adopt_task(kind)
-        return self._by_kind.get(kind)
+        definition = self._by_kind.get(kind)
+        return definition if definition and self._is_usable(definition) else None
 
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
@@ -265,13 +278,13 @@ class Registry:
 
     def __iter__(self) -> Iterator[JobDefinition]:
         self.load()
-        return iter(dict.fromkeys(self._by_kind.values()))
+        return filter(self._is_usable, dict.fromkeys(self._by_kind.values()))
 
     def __contains__(self, kind: object) -> bool:
         return isinstance(kind, str) and self.find(kind) is not None
 
     def _unknown_kind_message(self, kind: str) -> str:
-        if matches := difflib.get_close_matches(kind, self._by_kind, n=3):
+        if matches := difflib.get_close_matches(kind, self._by_kind.keys() - {kind}, n=3):
             return f"Unknown job kind {kind!r}. Did you mean {' or '.join(map(repr, matches))}?"
         return f"Unknown job kind {kind!r}. Define it with @job in an installed app's jobs or tasks module."
 

@@ -78,11 +78,10 @@ def _is_library(app: AppConfig) -> bool:
 def _try_import(module: str) -> None:
     if module not in import_errors:
         try:
-            import_module(module)
+            with registry.importing():
+                import_module(module)
         except (Exception, SystemExit) as error:
             import_errors[module] = error
-            # The jobs above the failing line would run without the rest of their module.
-            registry.keep_modules(sys.modules)
 
 
 def log_import_errors() -> None:
@@ -103,7 +102,8 @@ def import_request_code(*, runs_jobs: bool = True) -> None:
 
     def load(name: str, function: Callable[[], object]) -> None:
         try:
-            function()
+            with registry.importing():
+                function()
         except Exception:
             if runs_jobs:
                 worker_log.warning("Could not load %s, which may define jobs.", name, exc_info=True)

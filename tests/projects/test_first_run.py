@@ -228,6 +228,24 @@ def test_jobs_of_a_partly_imported_module_wait_for_a_worker_that_can_import_it(s
     assert [(job["state"], job["errors"]) for job in stock.jobs()] == [("ready", [])]
 
 
+def test_partly_imported_jobs_wait_although_the_urlconf_imports_them_again(stock):
+    code = "from django_belay import job\n@job\ndef {}(): return KEY\n{}\nKEY = os.environ['KEY']\n"
+    stock.write("shop/tasks.py", code.format("early", "import os"))
+    stock.write("config/urls.py", code.format("in_view", "import os, shop.tasks\nurlpatterns = []"))
+    # This plugin is not in sys.modules either, but it is complete.
+    stock.write("plugin.py", "from django_belay import job\n@job\ndef link(): import config.urls")
+    stock.write("shop/jobs.py", "import runpy\nlink = runpy.run_path('plugin.py', run_name='plugin')['link']")
+    stock.environment["KEY"] = "key"
+    enqueue = (
+        "shop.jobs.link.using(max_attempts=1).enqueue(); urls.in_view.enqueue(); shop.tasks.early.enqueue()"
+    )
+    stock.manage("shell", "-c", f"import shop.jobs; from config import urls; {enqueue}")
+    del stock.environment["KEY"]
+    stock.manage("belay_worker", "--once", "--concurrency=1")
+    jobs = stock.jobs()
+    assert [(job["state"], len(job["errors"])) for job in jobs] == [("failed", 1), ("ready", 0), ("ready", 0)]
+
+
 def test_enqueue_starts_the_journal_owner_with_django_configurations(stock):
     manage = (stock.path / "manage.py").read_text()
     stock.write("manage.py", manage.replace("django.core.management", "configurations.management"))
