@@ -24,8 +24,9 @@ class Boundary:
         if name.startswith("_"):
             raise AttributeError(name)
         module = self._load()
-        for exported in getattr(module, "__all__", ()):
-            getattr(module, exported)  # A lazy import is resolved when it is read from its module.
+        # A project's own filter can make the module's imports lazy. Reading them from the module resolves them.
+        for imported in list(vars(module)):
+            getattr(module, imported)
         self.__dict__ = vars(module)  # Later reads do not get here.
         return getattr(module, name)
 

@@ -163,6 +163,25 @@ def test_engine_is_loaded_beforehand_whatever_the_filter(before, is_loaded):
     assert output.split() == ["django_belay.engine.durable.waits.timers", str(is_loaded), "False", "True"]
 
 
+ADMIN = f"""
+import sys, django
+from django.conf import settings
+__import__("django_belay"); {FILTER}
+apps = [f"django.contrib.{{name}}" for name in ("admin", "auth", "contenttypes")]
+database = {{"ENGINE": "django.db.backends.postgresql"}}
+settings.configure(INSTALLED_APPS=[*apps, "django_belay"], DATABASES={{"default": database}})
+django.setup()
+from django_belay.admin.boundary import pages
+print(pages.tabs.__name__, pages.payload.__name__)
+"""
+
+
+def test_admin_finds_its_pages_after_the_project_replaces_the_filter():
+    command = [sys.executable, "-X", "lazy_imports=all", "-c", ADMIN]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert output.split() == ["django_belay.admin.tabs", "django_belay.admin.payload"]
+
+
 def test_imports_that_only_have_an_effect_are_not_skipped():
     code = "import sys; __import__('django_belay.storage.journal.rpc'); print(*sys.modules)"
     command = [sys.executable, "-X", "lazy_imports=all", "-c", code]
