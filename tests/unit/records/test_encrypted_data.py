@@ -23,7 +23,7 @@ OUTLINE = {
 SECRETS = {
     "arguments": {"pin": "4711"},
     "hashes": {"mail": {"recipients-1": "4711"}},
-    "effects": {"client": {"token": "4711"}},
+    "argument_effects": {"client": {"token": "4711"}},
     "instances": "4711",
     "changes": ["4711"],
 }
