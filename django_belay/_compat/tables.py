@@ -1,24 +1,23 @@
 """Sample the cells of NumPy's arrays, pandas's frames and openpyxl's workbooks, which keep them in no public attribute."""
 
-from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
 from typing import Any
 
 # Other arrays may be lazy, so that reading one would run a computation or a request.
-_TABLES = {("numpy", "ndarray"), ("pandas", "NDFrame"), ("openpyxl", "Workbook"), ("openpyxl", "Worksheet")}
+_TABLES = {"ndarray": "numpy", "NDFrame": "pandas", "Workbook": "openpyxl", "Worksheet": "openpyxl"}
 
 
 def find_table_type(value: object) -> str | None:
-    cls: type = type(value)
-    return _find_base(cls)
+    """Compare packages and names, because getting the classes themselves could import a library.
 
-
-@lru_cache(maxsize=256)
-def _find_base(cls: type) -> str | None:
-    """Compare packages and names, because getting the classes themselves could import a library."""
-    bases = ((str(base.__module__).partition(".")[0], base.__name__) for base in cls.__mro__)
-    return next((name for package, name in bases if (package, name) in _TABLES), None)
+    A cache would keep the classes that jobs define, and with them the variables that their methods use.
+    """
+    for base in type(value).__mro__:
+        name = base.__name__
+        if name in _TABLES and str(base.__module__).partition(".")[0] == _TABLES[name]:
+            return name
+    return None
 
 
 def sample_table(table: Any, size: int) -> list[object]:
