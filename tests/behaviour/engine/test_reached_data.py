@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import gc
 import logging
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from types import MappingProxyType, ModuleType, SimpleNamespace
@@ -624,6 +626,41 @@ def test_job_may_count_in_an_attribute_beside_steps_once_it_has_a_hash(driver):
         return gallery.count
 
     assert driver.deploy(job).finish() == 1
+
+
+@cases(
+    logger=lambda ctx: Service(count=0, log=logging.getLogger()),
+    context=lambda ctx: Service(count=0, ctx=ctx),
+)
+def test_job_may_count_in_an_object_that_is_not_only_data_without_a_hash(driver, make):
+    failures = []
+
+    def job(ctx):
+        tally, has_started, has_counted = make(ctx), threading.Event(), threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            slow = pool.submit(use, tally, lambda _: [has_started.set(), has_counted.wait()])
+            slow.result() if failures else has_started.wait()  # A replay is quicker than the job.
+            tally.count += 1
+            has_counted.set()
+        fail_first(failures)
+        return tally.count
+
+    assert driver.deploy(job).finish() == 1
+
+
+def test_class_that_a_job_defines_is_freed(driver):
+    classes = weakref.WeakSet()
+
+    def job():
+        class Reader(Service):
+            pass
+
+        classes.add(Reader)
+        use(Reader(count=0))
+
+    driver.deploy(job).finish()
+    gc.collect()
+    assert not classes
 
 
 @pytest.mark.parametrize(("counts_last", "runs"), [(False, 3), (True, 2)])

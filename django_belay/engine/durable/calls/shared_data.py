@@ -16,9 +16,9 @@ variable that has no hash must have changed by the time that the job does new wo
 have the items that it gained during the replayed steps once the job starts a step alone, or returns.
 
 A new step or the job could also hide a lost change by adding to the same counter. If there is no hash, an attribute
-that a step has replaced in an argument must therefore differ from its former value as soon as that step is replayed.
-If any other value lacked a change and is still as a new step left it, the job starts a new run. That run replays both
-steps, so the value has only the job's own changes.
+that a step has replaced in ``self``, or in an argument that holds only data, must therefore differ from its former
+value as soon as that step is replayed. If any other value lacked a change and is still as a new step left it, the job
+starts a new run. That run replays both steps, so the value has only the job's own changes.
 """
 
 from __future__ import annotations

@@ -19,7 +19,12 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.engine.durable.arguments.argument_changes import ATTRIBUTE, Argument, Change
 from django_belay.engine.durable.arguments.container_changes import Patcher, Recorder
-from django_belay.engine.durable.arguments.contents import FUNCTION_TYPES, SCALARS, read_state
+from django_belay.engine.durable.arguments.contents import (
+    FUNCTION_TYPES,
+    SCALARS,
+    holds_only_data,
+    read_state,
+)
 from django_belay.engine.durable.arguments.fingerprints import fingerprint_argument
 from django_belay.engine.durable.arguments.hidden_state import has_hidden_state
 from django_belay.engine.durable.arguments.legacy import lost_keys
@@ -289,8 +294,9 @@ class ArgumentWatch:
         if is_shared:
             shared.expect(self._share_attribute(parameter, change), change)
         # Without a hash, the job's own change to a counter on self would hide that of the step.
-        is_attribute = not (type(change.holder) in FUNCTION_TYPES or is_model(change.holder))
-        is_unverifiable = change.is_replaced and is_attribute and parameter != argument_checks.CLOSURE
+        is_self = parameter == "self" and change.holder is self.objects[parameter].value
+        is_state = (is_self or holds_only_data(change.holder)) and not is_model(change.holder)
+        is_unverifiable = change.is_replaced and is_state and parameter != argument_checks.CLOSURE
         if change.is_lost and (not is_shared or (is_unverifiable and not shared.has_hash_after(record))):
             argument_checks.report_attributes(
                 self._job_run, self._step, parameter, self.objects[parameter], change
