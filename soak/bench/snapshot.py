@@ -54,7 +54,7 @@ DESCRIPTIONS = {
     "children": "Children of one parent",
     "step-limit": "A step's rate limit",
     "logs": "A log line per job",
-    "pgqueuer": "PGQueuer 1.6, plain",
+    "pgqueuer": "PGQueuer 2.5, plain",
 }
 
 

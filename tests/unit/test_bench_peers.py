@@ -16,7 +16,7 @@ from soak.bench.peers.measurements import check_acks, drain
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import SCENARIOS, schedule
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS, TWO_PROCESSES
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
@@ -73,7 +73,12 @@ def test_every_case_of_the_bridge_is_shown_in_its_place() -> None:
 def test_every_case_of_the_typical_job_is_shown_in_its_place() -> None:
     cases = {label: rates(number) for number, label in enumerate(SCENARIOS["typical"].cases, 1)}
     text = page.render(make_results({"typical": cases}))
-    rows = ("django_belay | 1 | 2", "django_belay (Celery bridge) | 3 | 5", "Celery (Redis) | 4 | 6")
+    rows = (
+        "django_belay | 1 | 2",
+        "django_belay (2 processes) | 3 | 4",
+        "django_belay (Celery bridge) | 5 | 7",
+        "Celery (Redis) | 6 | 8",
+    )
     assert [row for row in rows if f"| {row} |" not in text] == []
 
 
@@ -92,6 +97,7 @@ def test_readme_gives_both_ratios_and_the_fewest_successful_runs() -> None:
         }
 
     typical = cases(CELERY.name, PERSISTENT)
+    typical |= {TWO_PROCESSES.name + distance + PERSISTENT: rates(900, 900) for distance in ("", DISTANT)}
     typical[CELERY.name + PERSISTENT][1] = {"error": "Crashed."}
     bridge = {
         label: rates(*[100 if case.system is CELERY else 7 * case.processes + 50 * case.is_distant] * 3)
@@ -103,6 +109,7 @@ def test_readme_gives_both_ratios_and_the_fewest_successful_runs() -> None:
     for peer in (CELERY.name, PEER, DBOS.name):
         assert f"| 600 | {peer} | 0.50 | 2.52 |" in text
     assert f"| Short Celery tasks, 10 at a time | 70 | {CELERY.name} | 0.70 | 1.20 |" in text
+    assert f"| The same with `--processes 2` | 900 | {CELERY.name} | 0.75 | 4.50 |" in text
     assert "These are medians of at least 2 runs." in text
     assert "Ratio, local" not in readme.render(make_results(scenarios), original)
 

@@ -129,7 +129,7 @@ def _orm(results: Results) -> Iterator[list[Cell]]:
 
 def _typical(results: Results) -> Iterator[list[Cell]]:
     yield ["System", "Local (jobs/s)", f"{DISTANCE_MS} ms away (jobs/s)", "PSS of all processes (MiB)"]
-    for system in (BELAY, BRIDGE, CELERY):
+    for system in (BELAY, TWO_PROCESSES, BRIDGE, CELERY):
         memory = results.summary("typical", system.name + PERSISTENT, "total_pss")
         rates = (
             results.summary("typical", system.name + distance + PERSISTENT) for distance in ("", DISTANT)

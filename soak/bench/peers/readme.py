@@ -12,7 +12,7 @@ from soak.bench.peers.comparisons import PLAIN, STEPS, TYPICAL
 from soak.bench.peers.deployment import DISTANCE_MS, DISTANT, PERSISTENT
 from soak.bench.peers.results import Results
 from soak.bench.peers.scenarios import BRIDGE_CONCURRENCY
-from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS, System
+from soak.bench.peers.systems import ASYNCPG, BELAY, BRIDGE, CELERY, DBOS, TWO_PROCESSES, System
 from soak.bench.site import ROOT
 
 PATH = ROOT / "README.md"
@@ -32,6 +32,7 @@ HEADLINES = (
     Headline(
         "Jobs that use the ORM, the cache and logging", TYPICAL.scenario, TYPICAL.variant, BELAY, CELERY
     ),
+    Headline("The same with `--processes 2`", TYPICAL.scenario, TYPICAL.variant, TWO_PROCESSES, CELERY),
     Headline("No-op jobs", PLAIN.scenario, PLAIN.variant, BELAY, ASYNCPG),
     Headline("No-op steps", STEPS.scenario, STEPS.variant, BELAY, DBOS),
     Headline(

@@ -67,7 +67,11 @@ def _orm(**options: Any) -> dict[str, Case]:
 
 def _typical() -> dict[str, Case]:
     workload = {"job": "typical", "backlog": 4_000, "is_persistent": True}
-    return _near_and_far(BELAY, **workload) | _near_and_far(BRIDGE, CELERY, **workload | PREFORK)
+    return (
+        _near_and_far(BELAY, **workload)
+        | _near_and_far(TWO_PROCESSES, **workload, processes=2)
+        | _near_and_far(BRIDGE, CELERY, **workload | PREFORK)
+    )
 
 
 def _bridge() -> dict[str, Case]:

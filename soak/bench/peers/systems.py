@@ -42,8 +42,7 @@ JOURNAL = replace(BELAY, name="django_belay (journal)")
 TWO_PROCESSES = replace(BELAY, name="django_belay (2 processes)")
 ASYNCPG = System(
     name="PGQueuer (asyncpg)",
-    # "pgq run" fails to start with Typer 0.29.
-    requirements=("pgqueuer==1.6.0", "uvloop", "typer<0.29", "asyncpg"),
+    requirements=("pgqueuer==2.5.0", "uvloop", "asyncpg"),
     driver="pgqueuer_app",
     worker=f"pgqueuer run {DRIVERS}.pgqueuer_app:create --batch-size {{concurrency}}",
     succeeded_sql="SELECT count(*) FROM pgqueuer_log WHERE status = 'successful'",
@@ -67,7 +66,7 @@ BRIDGE = replace(
 )
 PROCRASTINATE = System(
     name="Procrastinate",
-    requirements=("procrastinate==3.10.0", *DJANGO),
+    requirements=("procrastinate==3.12.0", *DJANGO),
     driver="procrastinate_app",
     worker="django procrastinate worker --concurrency {concurrency}",
     succeeded_sql="SELECT count(*) FROM procrastinate_jobs WHERE status = 'succeeded'",
