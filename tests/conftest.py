@@ -23,7 +23,7 @@ from hypothesis import HealthCheck, settings
 from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
-from tests.tiers import TIERS, get_tier, includes
+from tests.tiers import TIERS, get_tier, includes, iter_tiers
 
 pytest.register_assert_rewrite(
     *(".".join(path.relative_to(ROOT).with_suffix("").parts) for path in ROOT.glob("tests/**/*_helpers.py"))
@@ -101,21 +101,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None if is_needed else True
 
 
-def is_selected(item: pytest.Function, config: pytest.Config) -> bool:
-    storage = config.getoption("--belay-storage")
-    markers = {marker.name for marker in item.iter_markers()}
-    if storage == "postgres":
-        can_run = "journal" not in markers
-    else:
-        can_run = "postgres" not in markers and "postgres_server" not in item.fixturenames
-    return can_run and includes(get_last_tier(config), get_tier(item.nodeid, markers, storage))
-
-
 @pytest.hookimpl(tryfirst=True)  # before pytest-django orders the tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     selected, deselected = [], []
-    for item in items:
-        (selected if is_selected(item, config) else deselected).append(item)
+    for item, tier in iter_tiers(items, config.getoption("--belay-storage")):
+        (selected if tier and includes(get_last_tier(config), tier) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     if config.getoption("--reverse"):
         selected.reverse()

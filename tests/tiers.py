@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from typing import Any
 
 TIERS = ("quick", "merge", "release")
 #: The tier of the tests that have no tier marker. In any other directory, it is "merge".
@@ -34,6 +35,22 @@ def get_tier(path: str, markers: Collection[str] = (), storage: str = "postgres"
     if storage == "journal" and "journal" not in markers:
         return "merge" if tier == "quick" else "release"
     return tier
+
+
+def iter_tiers(items: list[Any], storage: str) -> Iterator[tuple[Any, str | None]]:
+    """Yield each test with its tier, or with ``None`` if it can't run on this storage backend."""
+    sampled = set()
+    for item in items:
+        markers = {marker.name for marker in item.iter_markers()}
+        if storage == "postgres":
+            can_run = "journal" not in markers
+        else:
+            can_run = "postgres" not in markers and "postgres_server" not in item.fixturenames
+        tier = get_tier(item.nodeid, markers, storage) if can_run else None
+        if tier == "merge" and "first_case" in markers:
+            tier = "release" if item.function in sampled else "merge"
+            sampled.add(item.function)
+        yield item, tier
 
 
 def includes(tier: str, other: str) -> bool:

@@ -47,6 +47,7 @@ def test_replays_are_off_by_default(admin_client: Client) -> None:
     assert act(admin_client, "replay", ids=make_succeeded_job(b"1")).status_code == 403
 
 
+@pytest.mark.release
 def test_replay_reports_divergence() -> None:
     job_id = make_succeeded_job(b'"another value"')
     with override_belay(ADMIN_REPLAY=True):

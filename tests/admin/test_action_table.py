@@ -141,6 +141,7 @@ def read_rows(ids):
     return {row.id: row for row in storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids))}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("action", "interface", "is_group"), CASES)
 def test_preview_result_and_history_agree(admin_client, subjects, action, interface, is_group):
     safe, risky = (set(names.split()) for names in TABLE[action])
@@ -162,6 +163,7 @@ def test_preview_result_and_history_agree(admin_client, subjects, action, interf
     assert changed - {"erased", "doomed"} == expected - {"erased", "doomed"}
 
 
+@pytest.mark.release
 def test_plan_of_a_cancellation_counts_undos_and_unfinished_children(subjects):
     out, waiting, parent = StringIO(), subjects["waiting"], subjects["parent"]
     call_command("belay_jobs", "cancel", str(waiting), str(parent), "--dry-run", stdout=out)

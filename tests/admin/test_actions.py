@@ -120,6 +120,7 @@ def test_confirmation_counts_affected_and_skipped_jobs(admin_client: Client) -> 
     ]
 
 
+@pytest.mark.release
 def test_submit_button_is_distinct_from_back_link(admin_client: Client) -> None:
     ids = [make_failed_job(), jobs.echo.enqueue(1).id, jobs.echo.enqueue(1).id]
     belay.freeze(ids[2])
@@ -228,6 +229,7 @@ def test_signal_resumes_waiting_job(admin_client: Client) -> None:
     assert history(job.id) == ["Signal approval sent."]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("data", "error"),
     [
@@ -271,6 +273,7 @@ def test_clearing_steering_signal_requires_steer_permission(admin_client: Client
     assert [signal.name for signal in belay.signals(job.id)] == ["go"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("text", "payload"), [("null", None), ("{}", {}), ("\ufeff[1]\r\n", [1])])
 def test_signal_accepts_any_typed_json(admin_client: Client, text: str, payload: Any) -> None:
     job = jobs.echo.enqueue(1)

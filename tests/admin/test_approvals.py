@@ -140,6 +140,7 @@ def test_job_page_leads_to_the_form_and_back(admin_client: Client) -> None:
     assert url not in page.content.decode()
 
 
+@pytest.mark.release
 def test_only_waiting_requests_are_counted(admin_client: Client, belay_clock: Any) -> None:
     jobs.echo.enqueue(1)
     park("approval#1")
@@ -160,6 +161,7 @@ def test_only_waiting_requests_are_counted(admin_client: Client, belay_clock: An
     assert "No job is waiting for approval." in page_text(admin_client.get(URL))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("scan_limit", [1, 2, 1_000])
 def test_pages_list_each_request_once(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch, scan_limit: int

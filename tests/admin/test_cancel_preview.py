@@ -189,6 +189,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "shape", [name if name == "awaited" else pytest.param(name, marks=pytest.mark.release) for name in SHAPES]
 )

@@ -76,6 +76,7 @@ def job_url(job_id):
     return reverse("admin:belay_job_change", args=[job_id])
 
 
+@pytest.mark.release
 def test_every_interface_names_the_cap_and_the_key(admin_client):
     job_id = call("plan", "b", *[ACME] * 4)
     reason = (
@@ -217,6 +218,7 @@ def test_usage_of_each_key_and_period(admin_client, clock):
             command("belay_rate", "usage", *arguments)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_listed", [True, pytest.param(False, marks=release)])
 def test_operator_raises_a_cap(is_listed):
     call("plan", *[ACME] * 4)

@@ -20,6 +20,7 @@ def test_every_template_passes_the_nonce():
     assert re.findall(r' (?:style|on[a-z]+)="', text) == []
 
 
+@pytest.mark.first_case
 @pytest.mark.usefixtures("nonces")
 @pytest.mark.parametrize("name", ["failure_changelist", "job_changelist", "cron_add"])
 def test_page_has_the_nonce_of_its_policy(admin_client, name):

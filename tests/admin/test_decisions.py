@@ -93,6 +93,7 @@ def fork_points(user: Client, job_id: int) -> list[str]:
     return points
 
 
+@pytest.mark.release
 def test_fork_asks_for_approval_again(operator: Client) -> None:
     job_id = refund.enqueue().id
     approve_all()
@@ -113,6 +114,7 @@ def test_keeping_a_decision_requires_the_permissions_to_answer(missing: str) -> 
     assert ("pay#3" in fork_points(user, job_id)) == (not missing)
 
 
+@pytest.mark.release
 def test_decision_inside_a_step_or_in_a_fork(operator: Client) -> None:
     job_id = refund.enqueue(nested=True).id
     approve_all()
@@ -122,6 +124,7 @@ def test_decision_inside_a_step_or_in_a_fork(operator: Client) -> None:
     assert "" in fork_points(operator, client.fork(job_id, "review").id)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("kind", ["refund", "delegate"])
 def test_decision_of_a_descendant(operator: Client, kind: str) -> None:
     job_id = delegate.enqueue(["payout", kind, "payout"]).id
@@ -132,6 +135,7 @@ def test_decision_of_a_descendant(operator: Client, kind: str) -> None:
     assert fork_points(operator, last) == []
 
 
+@pytest.mark.release
 def test_decision_of_the_parent(operator: Client) -> None:
     job_id = delegate.enqueue(["payout"], ask=True).id
     approve_all()
@@ -148,6 +152,7 @@ def test_decision_before_a_continuation(operator: Client) -> None:
     assert fork_points(operator, newest("series")) == []
 
 
+@pytest.mark.release
 def test_decision_of_a_dependency(operator: Client) -> None:
     workflow = Workflow()
     workflow.add("other", payout)
@@ -163,6 +168,7 @@ def test_decision_of_a_dependency(operator: Client) -> None:
     assert fork_points(operator, ids["independent"]) == ["pay#1", ""]
 
 
+@pytest.mark.release
 def test_jobs_that_cannot_be_checked_count_as_decided(
     operator: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +182,7 @@ def test_jobs_that_cannot_be_checked_count_as_decided(
     assert fork_points(operator, newest("payout")) == []
 
 
+@pytest.mark.release
 def test_run_now_cannot_make_a_request_time_out(operator: Client, admin_client: Client) -> None:
     job_id, later = refund.enqueue().id, payout.using(run_after=timedelta(hours=1)).enqueue().id
     drain()
@@ -193,6 +200,7 @@ def test_run_now_cannot_make_a_request_time_out(operator: Client, admin_client: 
     assert client.get(job_id).state == "succeeded"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("action", "name"), [("clear_signal", "approval#2"), ("signal", "approval#2 ")])
 def test_signal_forms_leave_an_answer_alone(admin_client: Client, action: str, name: str) -> None:
     job_id = refund.enqueue().id

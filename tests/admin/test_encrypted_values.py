@@ -69,6 +69,7 @@ def test_pages(handle, admin_client):
     assert "Encrypted. This value cannot be viewed" in page
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("source", "name", "expected"),
     [
@@ -84,6 +85,7 @@ def test_full_value(handle, source, name, expected):
     assert load_payload_text(handle.id, source, name.format(handle.id)) == expected
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("arguments", [(), ("--format", "json")])
 def test_command(handle, arguments):
     finish(handle)

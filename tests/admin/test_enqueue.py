@@ -194,6 +194,7 @@ def test_errors_appear_on_their_fields_and_keep_the_text(admin_client: Client) -
     assert not LogEntry.objects.exists()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("arguments", "input"),
     [
@@ -237,6 +238,7 @@ def test_queue_and_start_time(admin_client: Client, belay_clock: Any) -> None:
     assert submit(admin_client, "unique", queue="typo").context["options"].errors
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("kind", ["defaults", "unique", "debounced"])
 def test_repeated_submission_enqueues_one_job(admin_client: Client, kind: str) -> None:
     data = fill(admin_client, kind)

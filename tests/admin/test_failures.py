@@ -171,6 +171,7 @@ def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
     assert "runner.py" not in page_text(page)
 
 
+@pytest.mark.release
 def test_retry_and_cancel_change_only_the_group(admin_client: Client) -> None:
     smtp = fail("smtp", 2) + fail("smtp", for_good=False)
     [failed], [retrying] = fail("key"), fail("key", for_good=False)
@@ -237,6 +238,7 @@ def test_errors_are_escaped(admin_client: Client) -> None:
         assert b"<script>alert" not in page.content
 
 
+@pytest.mark.release
 def test_dismissed_and_expected_failures_leave_the_page(admin_client: Client) -> None:
     first, second, kept = fail_with(), fail_with(type="KeyError"), fail_with(location="shop:1 in pay")
     expected = fail_with(expected=True)
@@ -332,6 +334,7 @@ def test_confirmation_names_the_groups_and_the_queue(admin_client: Client) -> No
     assert f"shop.pay {in_queue} failed OSError: boom" in page_text(page)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("query", "lines"),
     [
@@ -392,6 +395,7 @@ def bill() -> None:
     charge()
 
 
+@pytest.mark.release
 def test_job_that_retries_a_step(admin_client, viewer):
     handle = bill.enqueue()
     sleeping = fail("none")

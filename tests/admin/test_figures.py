@@ -170,6 +170,7 @@ def assert_history(page: Any, label: str, expected: dict[str, Counter[str]]) -> 
         assert (row["Failure rate"], row["Spend"]) == (rate, dollars(counts["cents"])), name
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("steps", "batch_size"),
     [(24, 30), pytest.param(2_400, 1_200, marks=pytest.mark.release)],
@@ -291,6 +292,7 @@ def test_large_member_counts_only_its_own_dependencies(viewer: Client) -> None:
     assert "publish" not in text
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("limit", "expected"),
     [
@@ -332,6 +334,7 @@ def test_crash_that_freezes_a_job_counts_as_frozen(
     assert_history(get(viewer, "history_changelist"), "By kind", {"figures.crash": Counter(Frozen=1)})
 
 
+@pytest.mark.release
 def test_history_across_midnight(viewer: Client, work: Callable[..., None], belay_clock: SimClock) -> None:
     midnight = datetime(2030, 3, 21, tzinfo=ZONE)
     for seconds, cents in (-3_600, 1), (-1, 20), (0, 300), (600, 4_000):
@@ -351,6 +354,7 @@ def test_history_across_midnight(viewer: Client, work: Callable[..., None], bela
     assert "Last 24 hours $43.21" in text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("every", [8, pytest.param(1, marks=pytest.mark.release)])
 def test_history_over_30_days(
     viewer: Client, work: Callable[..., None], belay_clock: SimClock, every: int

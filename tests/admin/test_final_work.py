@@ -21,6 +21,7 @@ def start(function):
     return handle.id
 
 
+@pytest.mark.release
 def test_suggested_fork_keeps_the_final_call(admin_client):
     job_id = start(final.stay)
     assert buttons(admin_client, job_id)[0] == ["Fork from do#4", "Dismiss"]

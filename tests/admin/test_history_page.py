@@ -93,6 +93,7 @@ def test_period_includes_exactly_its_time_range(viewer: Client, period: str, fir
     assert table(page, "By kind")["send"][0] == "3"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("zone", "hours"), [("UTC", 24), ("Asia/Kathmandu", 24), ("America/New_York", 23)])
 def test_yesterday_is_a_calendar_day_in_the_current_time_zone(viewer: Client, zone: str, hours: int) -> None:
     start, end = (datetime(2030, 3, day, tzinfo=ZoneInfo(zone)).astimezone(UTC) for day in (10, 11))

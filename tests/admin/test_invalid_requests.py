@@ -22,6 +22,7 @@ OUT_OF_RANGE_ID = 2**63
 DIGITS = "9" * 5_000
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "query",
     [
@@ -50,6 +51,7 @@ def test_invalid_lookups_are_rejected(admin_client: Client, query: dict[str, Any
     assert admin_client.get(page, {"_changelist_filters": urlencode(query)}).status_code == 200
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "text",
     [
@@ -111,6 +113,7 @@ def test_invalid_job_ids_are_rejected(admin_client: Client, job_id: str) -> None
     assert act(admin_client, "cancel", ids=job_id).status_code == 400
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("text", [DIGITS, "[" * 100_000, '"\\ud800"', '{"a": ' + DIGITS + "}"], ids=len)
 def test_invalid_json_redisplays_form(admin_client: Client, text: str) -> None:
     job = jobs.echo.enqueue(1)

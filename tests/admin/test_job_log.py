@@ -136,6 +136,7 @@ async def apay(card, amount):
     raise ValueError
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("function", "amount"),
     [

@@ -22,6 +22,7 @@ def failed():
     return handles
 
 
+@pytest.mark.release
 def test_page_and_confirmations_warn_after_a_day(admin_client, clock, failed):
     def list_warnings():
         pages = [
@@ -37,6 +38,7 @@ def test_page_and_confirmations_warn_after_a_day(admin_client, clock, failed):
     assert list_warnings() == [True, True, True, True, False]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_ticked", [False, True])
 def test_group_resumes_the_named_jobs_only_with_the_checkbox(admin_client, clock, failed, is_ticked):
     recent = later.enqueue("x")

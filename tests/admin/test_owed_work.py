@@ -98,6 +98,7 @@ def enqueue_cleanup():
     return handle, client.get(cleanup.id)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("action", "work"), [("retry", ["held", "freed"]), ("dismiss", ["held"])])
 def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client, action, work):
     _, cleanup = enqueue_cleanup()
@@ -115,6 +116,7 @@ def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client,
     assert (list_failing(), client.list_jobs(), done) == ([], [], work)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_erased", [False, True])
 def test_cleanup_that_cancels_itself_is_not_owed(clock, is_erased):
     handle, cleanup = enqueue_cleanup()
@@ -127,6 +129,7 @@ def test_cleanup_that_cancels_itself_is_not_owed(clock, is_erased):
     assert [one.id for one in client.list_jobs()] == [handle.id]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("action", ["retry", "dismiss"])
 def test_fork_waits_for_a_cancelled_cleanup(clock, action):
     fork = start(offer).fork("hold_room", replace=True)
@@ -192,6 +195,7 @@ def test_advice_ignores_the_cleanup_job_that_another_sdks_retry_caused(monkeypat
     assert "This cleanup cannot run again." in belay_jobs("show", second.id)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_failed_again", [False, True])
 def test_fork_waits_for_the_first_cleanup_after_another_sdks_retry(clock, monkeypatch, has_failed_again):
     handle = cancel_offer(is_down=True)

@@ -167,6 +167,7 @@ def test_buttons_and_history_follow_the_pauses(
     assert get_history() == history
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("data", "field"),
     [

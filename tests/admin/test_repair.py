@@ -190,6 +190,7 @@ def unfinished(flow: Any) -> set[str]:
     return {name for name, state in flow.status().states.items() if state in ("ready", "held")}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("data", "expected"), [({}, {"a"}), ({"dependents": "on"}, {"a", "b", "c"})])
 def test_retry_offers_to_revive_dependents(
     admin_client: Client, flow: Any, data: Any, expected: set[str]
@@ -215,6 +216,7 @@ def press(user: Client, flow: Any, action: str, **data: str) -> None:
     assert act(user, action, run=signed_state(act(user, action, **fields)), **data).url == url
 
 
+@pytest.mark.release
 def test_retry_and_cancel_a_workflow(admin_client: Client, viewer: Client, flow: Any) -> None:
     assert "Retry workflow" not in page_text(viewer.get(reverse("admin:belay_job_workflow"), {"id": flow.id}))
     other = make_failed_job()

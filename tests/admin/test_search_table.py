@@ -197,6 +197,7 @@ async def with_mcp(username: str) -> list[list[int]]:
     return [[job["id"] for job in json.loads(result.content[0].text)["jobs"]] for result in results]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "interface",
     ["list", *(pytest.param(name, marks=pytest.mark.release) for name in ("admin", "action", "mcp"))],

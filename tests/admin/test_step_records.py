@@ -42,6 +42,7 @@ def ask() -> None:
         approvals.request(f"Ship? {HOSTILE}", timeout=timeout)
 
 
+@pytest.mark.release
 def test_step_records(admin_client, viewer, belay_clock):
     handle = checkout.enqueue()
     drain()
@@ -67,6 +68,7 @@ def test_step_records(admin_client, viewer, belay_clock):
     assert "declined" not in read(admin_client, handle.id)
 
 
+@pytest.mark.release
 def test_approval_records(admin_client, viewer, belay_clock):
     job_id = ask.enqueue().id
     for answer, status in (approvals.approve, "#1 with no timeout"), (approvals.reject, "#2 until"):

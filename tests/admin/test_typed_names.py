@@ -16,6 +16,7 @@ from tests.integration.manual_worker import park
 pytestmark = pytest.mark.django_db
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("awaited", "typed"), [("paid", "paid "), ("paid", "\u00a0paid\u200b"), ("paid ", "paid ")]
 )

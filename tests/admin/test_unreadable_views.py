@@ -13,6 +13,7 @@ from django_belay.contrib.prometheus import BelayCollector
 pytestmark = [pytest.mark.postgres, pytest.mark.django_db]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("target", "view"),
     [

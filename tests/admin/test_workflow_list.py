@@ -75,6 +75,7 @@ def test_progress_and_links(viewer: Client) -> None:
     assert [one.pk for one in viewer.get(row["states"][0][2]).context["cl"].result_list] == [failed.id]
 
 
+@pytest.mark.first_case
 @pytest.mark.usefixtures("each_reader")
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 5))]

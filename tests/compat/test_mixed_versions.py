@@ -155,6 +155,7 @@ ENQUEUE_EACH_KIND = """
 """
 
 
+@pytest.mark.release
 def test_earlier_release_enqueues_for_a_current_worker_on_postgresql(project, earlier_source):
     project.create(SHOP, QUEUES={"default": 4})
     project.start_worker()

@@ -191,6 +191,7 @@ def get_notes(project):
     return notes
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["journal", pytest.param("postgres", marks=pytest.mark.release)])
 @pytest.mark.parametrize(
     "is_moved", [False, pytest.param(True, marks=pytest.mark.release)], ids=["stays", "moves"]
@@ -215,6 +216,7 @@ def test_started_job_finishes_with_what_it_saw(project, old_source, storage, is_
     assert list(notes.values()) == [order] * 9
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("storage", ["journal", pytest.param("postgres", marks=pytest.mark.release)])
 def test_job_without_a_stored_order_or_zone_keeps_what_it_saw(project, get_source):
     create(project)

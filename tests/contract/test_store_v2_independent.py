@@ -152,6 +152,7 @@ def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path)
         mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in expected["jobs"]]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"

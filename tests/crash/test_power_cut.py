@@ -226,6 +226,7 @@ def test_store_creation_is_atomic(base: str) -> None:
             shutil.rmtree(rebuilt)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("restoring", [False, True])
 def test_backup_and_restore_are_atomic(base: str, restoring: bool) -> None:
     path, _ = new_store(base, records=10)

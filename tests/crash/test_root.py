@@ -108,6 +108,7 @@ def test_journal_that_root_already_has_stays_its_own(data: Path) -> None:
     assert {path.stat().st_uid for path in data.rglob("*")} == {0}
 
 
+@pytest.mark.first_case
 @pytest.mark.skipif(not shutil.which("setpriv"), reason="needs setpriv")
 @pytest.mark.parametrize("capability", ["chown", "dac_override", "fowner"])
 def test_root_without_a_capability_keeps_its_files(data: Path, capability: str) -> None:

@@ -53,6 +53,7 @@ def truncated_copies(journal_dir: JournalDirectory, sizes: list[int]) -> Iterato
         yield copy
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("outcome", [Succeeded(b'"done"'), Succeeded()], ids=["result", "no result"])
 @pytest.mark.parametrize("count", [1, 3])
 def test_ack_with_follow_up_jobs_is_atomic(

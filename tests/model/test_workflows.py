@@ -37,7 +37,7 @@ def test_settlement_is_independent_of_order() -> None:
         assert [state == "cancelled" for state in world.states] == doomed
 
 
-@pytest.mark.merge
+@pytest.mark.release
 def test_workflow_settles_despite_concurrent_cancel_and_retry() -> None:
     result = check_model(Workflows(members=MEMBERS), cancels=1, retries=2)
     print(f"{result.worlds:,} worlds, {len(result.final_worlds):,} final")

@@ -3,12 +3,14 @@
 import re
 import shlex
 import tomllib
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from tests import suites
 from tests.prerequisites import ROOT
-from tests.tiers import DIRECTORIES, get_tier
+from tests.tiers import DIRECTORIES, get_tier, iter_tiers
 
 MODULES = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
 
@@ -31,6 +33,17 @@ MODULES = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/tes
 )
 def test_tier_comes_from_the_latest_marker_or_the_directory(directory, markers, storage, tier):
     assert get_tier(f"tests/{directory}/test_example.py", markers, storage) == tier
+
+
+def test_only_the_first_case_that_can_run_stays_in_the_merge_tier():
+    def case(function, *names):
+        markers = [SimpleNamespace(name=name) for name in names]
+        return Mock(nodeid="tests/admin/test_example.py", function=function, iter_markers=lambda: markers)
+
+    cases = [case(min, "first_case", *names) for names in (["journal"], ["quick"], ["release"], [], [])]
+    cases += [case(max, "first_case"), case(len), case(len)]
+    tiers = [tier for _, tier in iter_tiers(cases, "postgres")]
+    assert tiers == [None, "quick", "release", "merge", "release", "merge", "merge", "merge"]
 
 
 def test_guide_lists_the_directories():

@@ -23,6 +23,7 @@ def export_lines(*values: str) -> list[bytes]:
     return [*lines, b'{"end":true,"sha256":"%s"}\n' % hashlib.sha256(b"".join(lines)).hexdigest().encode()]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_footer", [False, True])
 @pytest.mark.parametrize("filler", [b"\0", b"x", b" "])
 @pytest.mark.merge

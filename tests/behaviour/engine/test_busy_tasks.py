@@ -80,6 +80,7 @@ async def query():
     await sync_to_async(time.sleep)(0.05)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("style", ["sync", "async"])
 @pytest.mark.parametrize(
     "wait", [semaphore_of_another_job, executor, background_producer, timed_event, query]

@@ -107,6 +107,7 @@ async def through_to_thread():
     await asyncio.to_thread(use)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "function",
     [
@@ -228,6 +229,7 @@ def test_thread_that_outlives_a_job_keeps_its_client(make_child, way):
     assert used[0] is not used[1]
 
 
+@pytest.mark.first_case
 @pytest.mark.merge
 def test_client_of_an_interrupted_job_is_not_reused(make_child):
     async def job():

@@ -388,6 +388,7 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     return storage.remaining <= 0
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize(
     ("backend", "interruption"),

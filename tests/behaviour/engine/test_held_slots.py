@@ -64,6 +64,7 @@ def asks_once(monkeypatch):
 FIVE = {"queues": {"default": QueueOptions(limit=5)}}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("function", "options", "queue"),
     [
@@ -92,6 +93,7 @@ def test_waits_hold_half_of_the_slots_only_while_other_jobs_are_due(make_child, 
     release.set()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [backs_off, backs_off_in_tasks, is_throttled, is_throttled_in_tasks])
 @pytest.mark.usefixtures("asks_once")
 def test_wait_parks_when_another_job_needs_its_connection(make_child, function):
@@ -241,6 +243,7 @@ def test_woken_jobs_pass_a_slot_on_if_they_have_more_than_half(
 FAIR = Limits(partition=Partition(column="input", key="tenant"), fair=True)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("slots", "is_working", "limits", "has_turn", "parks_for"),
     [

@@ -172,6 +172,7 @@ async def async_tasks():
         group.create_task(asyncio.sleep(2 * DEADLINE_S))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "function",
     [

@@ -649,6 +649,7 @@ def test_worker_writes_while_an_async_job_runs(make_child, store, monkeypatch):
     assert [read_texts(store, job_id) for job_id in ids] == [[f"started {n}", "finished"] for n in ids]
 
 
+@pytest.mark.first_case
 @pytest.mark.merge
 @pytest.mark.parametrize(
     ("effect", "texts"),

@@ -71,6 +71,7 @@ both_styles = pytest.mark.parametrize("style", ["sync", "async"])
 PAYMENT = {"expired": lambda ctx: ctx.sleep("deadline", 4), "paid": lambda ctx: ctx.wait_signal("paid")}
 
 
+@pytest.mark.first_case
 @both_styles
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize(

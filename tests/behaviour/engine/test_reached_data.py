@@ -154,6 +154,7 @@ def instance_in_a_closure(ctx):
     ctx.step("name", lambda: setattr(group, "name", "a secret"))
 
 
+@pytest.mark.first_case
 @cases(
     on_self=lambda ctx: Service(errors=[], lock=threading.Lock()).call(reject),
     slots=lambda ctx: Slotted().call(reject),
@@ -300,6 +301,7 @@ def reused(number, ctx):
     invoice.call()
 
 
+@pytest.mark.first_case
 @cases(
     number=lambda n, ctx: Service(order=n, lock=threading.Lock()).call(),
     instances=lambda n, ctx: Service(order=[Group.from_db("default", ["id", "name"], [n, ""])]).call(),
@@ -490,6 +492,7 @@ def test_retried_step_and_the_job_may_add_to_what_concurrent_steps_found(driver,
     assert driver.deploy(job).finish() == {"a": [0, "done"], "b": [1, 2]}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("shape", ["wait", "retry inside", "heartbeat", "job appends too"])
 def test_lost_change_of_concurrent_steps_freezes_the_job(driver, shape):
     failures = []
@@ -693,6 +696,7 @@ def test_job_may_count_beside_a_retried_step_and_runs_again_only_if_that_is_uncl
     assert (driver.deploy(job).finish(), len(started), len(driver.row.errors)) == (1 + counts_last, runs, 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("items", [list, set, dict])
 @pytest.mark.parametrize("adder", ["job", "retried step"])
 def test_other_additions_do_not_hide_a_lost_one_from_a_retry(driver, adder, items):
@@ -718,6 +722,7 @@ def test_other_additions_do_not_hide_a_lost_one_from_a_retry(driver, adder, item
     assert "new value of 'errors'" in driver.deploy(job).run_until_frozen()
 
 
+@pytest.mark.first_case
 @cases(
     keeps=lambda gallery: None,
     removes=lambda gallery: gallery.done.remove(0),
@@ -795,6 +800,7 @@ class SlowSubmitter(ThreadPoolExecutor):
         time.sleep(0.03)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("pool_class", [ThreadPoolExecutor, SlowSubmitter])
 @pytest.mark.parametrize("fails", [False, True])
 def test_job_may_collect_results_on_self_while_its_steps_run(driver, fails, pool_class):

@@ -109,6 +109,7 @@ def test_different_work_is_a_mismatch(driver, make):
     assert "even if that result is for other data" in error
 
 
+@pytest.mark.first_case
 @cases(
     field=lambda n: User(last_login=day(n)),
     filter=lambda n: User.objects.filter(last_login__lt=day(n)),

@@ -163,6 +163,7 @@ def test_no_interval_exceeds_a_strict_limit(backend, clock, seed):
     assert allowed / 2 < max(get_peak(starts, period_s) for starts in usage.values()) <= allowed
 
 
+@pytest.mark.first_case
 @pytest.mark.merge
 @pytest.mark.parametrize(
     ("allowed", "period_s", "per_key"), [(1, 1, False), (20, 1, False), (3, 10, True), (2, 30, False)]

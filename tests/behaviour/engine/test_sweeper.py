@@ -431,6 +431,7 @@ def test_worker_reclaims_while_another_sweep_hangs(storage: Any, clock: SimClock
         close(supervisor)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("task", ["resettle_parents", "resettle_lines", "prune_jobs"])
 @pytest.mark.parametrize("error", [StatementTimeout, Contended, Unavailable])
 def test_sweep_that_keeps_timing_out_delays_no_reclaim_and_no_other_task(

@@ -49,6 +49,7 @@ async def move_on(task, seconds):
         await move_on(task, seconds)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("style", ["job", "step", "sync"])
 @pytest.mark.parametrize("limit", [wait, wait_later, wait_in_task, wait_for, move_on])
 @pytest.mark.parametrize("is_blocked", [False, True])

@@ -151,6 +151,7 @@ def test_message_arrives_without_a_notification(start):
     assert (job.result(), job.runs) == ("hello", 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "options",
     [
@@ -269,6 +270,7 @@ def lose_storage(job):
     job.store.check_waits = mock.Mock(side_effect=Unavailable("down"))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "event",
     [
@@ -311,6 +313,7 @@ def test_run_with_the_shortest_history_gives_way():
     assert [result.done() for result in results] == [False, True, False]
 
 
+@pytest.mark.first_case
 def test_waiting_does_not_count_toward_the_timeout(start):
     job = start(waits, {"timeout": 2})
     eventually(lambda: any(message["t"] == "extend" for message in job.worker.messages))
@@ -348,6 +351,7 @@ def test_run_waits_in_place_after_a_step_with_a_timeout_has_failed(start):
     eventually(start(main).is_in_place)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -379,6 +379,7 @@ def change_watermark(path: Path, assignment: str) -> None:
         connection.commit()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "damage",
     [
@@ -411,6 +412,7 @@ def test_invalid_index_is_rebuilt(
         assert index_rows(path) == store_rows(store)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("seed", range(12))
 def test_corrupt_page_is_detected(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, seed: int

@@ -22,6 +22,7 @@ def test_fixtures_match_their_checksums() -> None:
     assert {name.split(".")[0] for name in golden.digests()} >= golden.HISTORIES.keys()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", sorted(path.stem for path in golden.FOLDER.glob("*.zip")))
 def test_recorded_store_opens_to_the_recorded_state(name: str, tmp_path: Path) -> None:
     with zipfile.ZipFile(golden.FOLDER / f"{name}.zip") as archive:

@@ -76,6 +76,7 @@ def reads_backfill(node: dict[str, Any]) -> bool:
     return rows > MAX_ROWS or (node["Node Type"] == "Seq Scan" and node["Relation Name"] in TABLES)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "name", [name for name in list_planned_statements() if any(table in statement(name) for table in TABLES)]
 )

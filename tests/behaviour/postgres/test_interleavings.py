@@ -83,6 +83,7 @@ def test_random_interleavings_are_serializable(runner: ScenarioRunner, make: Mak
         assert DEADLOCK not in interleaver.trace, "\n".join(interleaver.trace)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
 def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeScenario) -> None:
     allowed = runner.run_serially(make)
@@ -94,6 +95,7 @@ def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeSc
     assert orders > 5
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "make",
     [

@@ -10,6 +10,7 @@ from tests.behaviour.postgres.debounce_helpers import worker  # noqa: F401 - a f
 # ruff: noqa: F811 - the parameters name those fixtures
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("worker", ["worker", "application"], indirect=True)
 @pytest.mark.parametrize("is_analyzed", [False, True])
 def test_advancing_reads_neither_the_whole_line_nor_other_jobs(worker, connection, clock, is_analyzed):

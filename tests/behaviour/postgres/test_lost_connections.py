@@ -153,6 +153,7 @@ def _make_heartbeat(store: Storage, clock: SimClock) -> Iteration:
     return lambda: store.heartbeat(row)
 
 
+@pytest.mark.first_case
 @pytest.mark.usefixtures("skip_socket_check")
 @pytest.mark.parametrize("loop", [_make_renewer, _make_sweeper, _make_scheduler, _make_heartbeat])
 def test_supervisor_loops_raise_unavailable_and_reconnect(

@@ -70,6 +70,7 @@ def reclaim(store: Storage, clock: SimClock) -> None:
     store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("index", range(INTERLEAVINGS))
 def test_overlapping_attempts_share_one_step_history(
     postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, index: int
@@ -149,6 +150,7 @@ def operate(store: Storage, clock: SimClock, ids: Sequence[int], rng: random.Ran
         rng.choice(actions)(rng.choice(ids))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("index", range(INTERLEAVINGS))
 def test_concurrent_workers_and_operators_leave_no_job_stuck(
     postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, index: int

@@ -205,6 +205,7 @@ def count_dead_rows(session: PoolSession, name: str, params: dict[str, Any]) -> 
     return int(after - before)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", [name for name in list_planned_statements() if name not in NOT_CHECKED])
 def test_statement_reads_few_dead_rows(session: PoolSession, name: str) -> None:
     new, old = (count_dead_rows(session, name, make_params(name, job_id)) for job_id in (NEW, OLD))

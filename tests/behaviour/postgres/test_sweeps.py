@@ -206,6 +206,7 @@ def no_rotations(sweeper, monkeypatch):
     monkeypatch.setattr(sweeps.Rotation, "read", lambda self, run, cursor, limit: ([], cursor))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("fault", FAULTS)
 def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault):
     faults.age = 8
@@ -226,6 +227,7 @@ def test_rotation_repairs_a_change_that_committed_late(sweeper, faults, monkeypa
     assert is_repaired()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("fault", FAULTS)
 def test_complete_sweep_repairs_everything(sweeper, faults, monkeypatch, fault):
     monkeypatch.setattr(sweeps, "BATCH_SIZE", 3)

@@ -51,6 +51,7 @@ def run(*arguments):
     return output.getvalue()
 
 
+@pytest.mark.release
 def test_only_that_divergence_of_that_job_is_accepted():
     first, second = freeze("same", "same", "other", "other"), freeze()
     assert client.accept_divergence(first.id).done
@@ -243,6 +244,7 @@ def confirm(browser, handle):
     return page.text, {"run": page.context["run"], "seen": page.context["form"]["seen"].value()}
 
 
+@pytest.mark.release
 @pytest.mark.django_db(transaction=True)
 def test_admin_accepts_only_the_divergence_that_it_showed(admin_client):
     handle = freeze("same", "same", "other", "other")

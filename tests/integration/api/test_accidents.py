@@ -60,6 +60,7 @@ def let_leases_expire(clock, times=8):
         drain(with_scheduled=True)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "error",
     [
@@ -151,6 +152,7 @@ def times_out(ctx):
     ctx.wait_signal("paid", timeout=1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("max_attempts", [1, 3])
 @pytest.mark.parametrize(
     ("function", "options"),
@@ -169,6 +171,7 @@ def test_decision_runs_the_compensations(clock, function, options, max_attempts)
     assert (handle.refresh().state, len(cleanup_jobs())) == ("failed", 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("fallback", "work"),
     [(lambda ctx: do("fallback"), ["charge", "fallback"]), (lambda ctx: ctx.sleep("pause", 60), ["charge"])],
@@ -205,6 +208,7 @@ def charge_without_answer():
     raise ConnectionError
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [lambda ctx: ship(), withdraws, lambda ctx: decline()])
 def test_job_with_nothing_to_undo_fails(function):
     handle = run(function)
@@ -230,6 +234,7 @@ def test_job_without_freeze_on_error_is_undone():
     assert (run(freeze_on_error=False).state, done) == REFUNDED
 
 
+@pytest.mark.release
 def test_each_unfreeze_gives_the_attempts_of_a_new_job():
     handle = run()
     assert failures["ship"] == 5  # The step's three attempts, and one call in each later attempt of the job.
@@ -254,6 +259,7 @@ def test_pending_cancellation_wins():
     assert (run(function, max_attempts=1).state, done) == ("cancelled", ["charge", "refund"])
 
 
+@pytest.mark.release
 def test_failed_cleanup_job_is_not_frozen():
     def function(ctx):
         ctx.on_abort(ship)
@@ -306,6 +312,7 @@ def test_drain_raises_the_error_only_if_asked():
     assert handle.refresh().state == "paused"
 
 
+@pytest.mark.release
 def test_crash_on_the_last_attempt_freezes_the_job(clock):
     handle = run(crashes)
     let_leases_expire(clock)

@@ -70,6 +70,7 @@ def list_cases():
                 yield pytest.param(name, after, extent, marks=() if is_usual else pytest.mark.release)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("name", "after", "extent"), list(list_cases()))
 def test_first_advice_is_true(name, after, extent, monkeypatch):
     function, expected = PROGRAMS[name]

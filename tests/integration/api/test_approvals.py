@@ -136,6 +136,7 @@ def test_invalid_answer_raises_and_rejection_needs_no_data():
     assert [(bool(d), d.timed_out, d.data) for d in decisions] == [(False, False, {})]
 
 
+@pytest.mark.first_case
 @both
 def test_invalid_signals_do_not_move_the_deadline(definition, belay_clock, caplog):
     job_id = start(definition)
@@ -155,6 +156,7 @@ def test_invalid_signals_do_not_move_the_deadline(definition, belay_clock, caplo
     assert caplog.text.count("ignored an answer") == 4
 
 
+@pytest.mark.first_case
 @both
 def test_valid_signal_is_an_answer(definition):
     job_id, group = start(definition), Group.objects.create(name="sales")
@@ -189,6 +191,7 @@ def test_answer_applies_to_one_request():
     assert client.get(job_id).result(timeout=0) == [True, False, True]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("click", "error"),
     [
@@ -207,6 +210,7 @@ def test_repeated_answer_does_not_decide_the_next_request(click, error):
     assert approvals.pending() == [asked]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("happen", "reason"),
     [
@@ -253,6 +257,7 @@ def test_answer_follows_the_transaction():
     assert [d.by for d in decisions] == ["committed"]
 
 
+@pytest.mark.release
 def test_concurrent_requests_are_answered_in_any_order():
     job_id = start(concurrent)
     with pytest.raises(InvalidInput, match="several"):
@@ -336,6 +341,7 @@ def test_command_lists_and_answers_requests():
     assert [(d.approved, d.by, d.data["amount"]) for d in decisions] == [(True, "manager", 5)]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("text", "value"), [("0", False), ("no", False), (" Off", False), ("1", True), ("YES", True)]
 )
@@ -406,6 +412,7 @@ def test_step_listings_show_plain_values():
     assert not re.search(r"\$(call|started|nested)", out.getvalue())
 
 
+@pytest.mark.release
 def test_fork_from_a_request_asks_again():
     job_id = start(loop)
     for _ in range(3):
@@ -419,6 +426,7 @@ def test_fork_from_a_request_asks_again():
     assert fork.result(timeout=0) == [True, True, False]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("from_step", [None, "approval#1"])
 def test_fork_of_a_waiting_job_has_a_new_deadline(from_step, belay_clock):
     job_id = start(refund)

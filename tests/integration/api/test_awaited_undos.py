@@ -105,6 +105,7 @@ STARTS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", STARTS)
 def test_the_undo_comes_first(name):
     handle = STARTS[name]()
@@ -124,6 +125,7 @@ def test_the_undo_comes_before_a_call_from_a_serializable_transaction():
     assert (handle.refresh().state, done) == ("succeeded", IN_ORDER)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("action", ["retry", "dismiss"])
 @pytest.mark.parametrize("name", ["call", "dependent", "unique", "unique member"])
 def test_failed_cleanup_holds_the_job_and_its_page_says_so(name, action, clock):
@@ -143,6 +145,7 @@ def test_failed_cleanup_holds_the_job_and_its_page_says_so(name, action, clock):
     assert (handle.refresh().state, done) == ("succeeded", expected)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_ancestor", [False, True])
 def test_parent_does_not_wait_for_an_undo_that_needs_its_serial_key(is_ancestor, clock):
     down.add("posts")

@@ -55,6 +55,7 @@ def report(ctx):
         ctx.call(research)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("include_children", "spent"), [(None, 3), (True, 3), (False, 8)])
 def test_what_a_budget_covers(include_children, spent):
     start(report, budget=Budget(usd=2, include_children=include_children))
@@ -83,6 +84,7 @@ def test_first_budget_of_a_fork_covers_its_children():
     assert done.count("$1") == 3
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("undo", [refund, refund_in_a_job])
 @pytest.mark.parametrize("is_child", [False, True])
 def test_exceeded_budget_does_not_block_a_free_undo(undo, is_child):

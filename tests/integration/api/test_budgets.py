@@ -66,6 +66,7 @@ RETRIES = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("how", RETRIES)
 def test_higher_budget_continues_a_stopped_tree(how: str) -> None:
     handle = run_tree(3)
@@ -82,6 +83,7 @@ def test_nested_budgets_both_apply() -> None:
     assert (handle.result(timeout=0), spent(handle)) == (["BudgetExceeded"] * 2, 7)
 
 
+@pytest.mark.release
 def test_budget_outlives_a_job_that_does_not_wait() -> None:
     handle = run_tree(3, wait=False)
     assert (handle.result(timeout=0), spent(handle)) == ([], 4)

@@ -108,6 +108,7 @@ def test_job_that_cannot_be_cancelled_does_not_hold_up_its_batch(clock, monkeypa
     assert [client.get(pk).job.state for pk in (bad, *ids)] == ["ready", "cancelled", "cancelled"]
 
 
+@pytest.mark.release
 @pytest.mark.postgres
 def test_burst_of_calls_searches_the_history_of_its_key_once(monkeypatch):
     upload.enqueue(0)
@@ -152,6 +153,7 @@ def test_frozen_jobs_are_unfrozen_together(monkeypatch):
     assert len(calls) == 1
 
 
+@pytest.mark.release
 def test_erasing_a_child_does_not_rewrite_the_recorded_errors_of_its_siblings():
     parent = scan_all.enqueue()
     drain()

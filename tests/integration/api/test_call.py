@@ -73,6 +73,7 @@ def test_concurrent_calls_in_an_async_job():
     assert len(children(handle)) == 5
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("in_step", [False, True])
 def test_calls_in_a_thread_pool_may_start_in_any_order(caplog, in_step):
     runs = itertools.count()
@@ -96,6 +97,7 @@ def test_calls_in_a_thread_pool_may_start_in_any_order(caplog, in_step):
     assert "diverged" not in caplog.text
 
 
+@pytest.mark.release
 def test_many_threads_call_at_once():
     def main(ctx):
         with ThreadPoolExecutor(4) as pool:
@@ -153,6 +155,7 @@ def test_caught_failure_survives_a_retry_of_the_child():
     assert handle.result() == child.id
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_different_arguments_in_a_later_run_are_a_mismatch(encrypted):
     amounts = itertools.chain([100, 100], itertools.repeat(200))

@@ -33,6 +33,7 @@ def run(main):
     return handle.refresh().state
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "call",
     [

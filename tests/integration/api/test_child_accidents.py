@@ -95,6 +95,7 @@ def children():
     return sorted(client.list_jobs(kind="programs.child"), key=lambda one: one.id)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("parent", PARENTS)
 def test_unfreeze_retries_the_child_that_failed_by_accident(parent):
     handle = run(parent(define()))
@@ -104,6 +105,7 @@ def test_unfreeze_retries_the_child_that_failed_by_accident(parent):
     assert len(children()) == 1
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("parent", PARENTS)
 def test_child_that_failed_by_a_decision_fails_its_parent(parent):
     handle = run(parent(define(declines, give_up_on=Declined, max_attempts=1)))
@@ -137,6 +139,7 @@ def through_levels(leaf):
     return calls(define(lambda ctx: ctx.map_children("all", middle, [{}]), "programs.upper"))
 
 
+@pytest.mark.release
 def test_unfreeze_reaches_through_several_levels():
     handle = run(through_levels(define()))
     assert (handle.state, unfreeze(handle), failures["ship"]) == ("paused", "paused", 8)
@@ -148,6 +151,7 @@ def test_decision_reaches_through_several_levels():
     assert (handle.state, done) == ("failed", ["charge", "refund"])
 
 
+@pytest.mark.release
 def test_freeze_on_error_of_the_child_does_not_affect_its_parent():
     handle = run(through_levels(define(freeze_on_error=False)))
     assert (handle.state, repair(handle)) == ("paused", "succeeded")
@@ -190,6 +194,7 @@ def test_child_that_lost_its_worker_is_retried(clock):
     assert (handle.refresh().state, repair(handle)) == ("paused", "succeeded")
 
 
+@pytest.mark.release
 def test_child_that_has_continued_is_retried():
     def continues(ctx, is_last: bool = False):
         ship() if is_last else ctx.continue_as_new(is_last=True)
@@ -198,6 +203,7 @@ def test_child_that_has_continued_is_retried():
     assert (handle.state, repair(handle), done) == ("paused", "succeeded", ["charge", "ship"])
 
 
+@pytest.mark.release
 def test_concurrent_calls_are_all_retried():
     child = define()
     down.update("ab")
@@ -210,6 +216,7 @@ def test_concurrent_calls_are_all_retried():
     assert (handle.state, repair(handle), sorted(done)) == ("paused", "succeeded", ["a", "b"])
 
 
+@pytest.mark.release
 def test_child_that_failed_before_the_parent_waited_is_retried():
     child = define()
     down.add("gift")
@@ -224,6 +231,7 @@ def test_child_that_failed_before_the_parent_waited_is_retried():
     assert (handle.state, repair(handle), done) == ("paused", "succeeded", ["charge", "ship", "gift"])
 
 
+@pytest.mark.release
 def test_children_that_the_parent_does_not_need_stay_failed():
     child = define()
     down.update(["courier", "gift"])
@@ -253,6 +261,7 @@ def test_child_that_is_spawned_after_the_unfreeze_gets_no_more_attempts():
     assert (repair(run(function)), failures["declines"]) == ("succeeded", 3)
 
 
+@pytest.mark.release
 def test_unfrozen_jobs_survive_a_crash_at_every_call():
     handle = run(through_levels(define()))
     down.clear()
@@ -261,6 +270,7 @@ def test_unfrozen_jobs_survive_a_crash_at_every_call():
     assert (handle.refresh().state, done) == ("succeeded", ["charge", "ship"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_unfreezing_a_child_also_retries_the_failed_children_of_its_ancestors(is_nested):
     def leg(ctx, is_early: bool):
@@ -279,6 +289,7 @@ def test_unfreezing_a_child_also_retries_the_failed_children_of_its_ancestors(is
     assert (repair(handle), sorted(done)) == ("succeeded", ["charge"] * 3 + ["ship"] * 3)
 
 
+@pytest.mark.release
 def test_job_that_a_mismatch_froze_also_retries_its_child():
     function = calls(define())
     handle = programs.start(function)

@@ -133,12 +133,14 @@ sagas = pytest.mark.parametrize("function", [saga, async_saga, named_saga, stack
 UNDONE = ["flight", "hotel", "undo hotel", "undo flight"]
 
 
+@pytest.mark.first_case
 @sagas
 def test_running_job_undoes_the_step_during_which_it_was_cancelled(function):
     handle = start(function, during="hotel")
     assert (done, state(handle), cleanup_jobs()) == (UNDONE, "cancelled", [])
 
 
+@pytest.mark.first_case
 @sagas
 def test_parked_job_is_cleaned_up_by_a_cleanup_job(function):
     handle = start(function)
@@ -149,6 +151,7 @@ def test_parked_job_is_cleaned_up_by_a_cleanup_job(function):
     assert not drain()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("wait", ["sleep", "approval", "backoff", "step backoff", "children"])
 def test_cleanup_does_not_continue_past_an_unfinished_call(wait, clock):
     def fail():
@@ -256,6 +259,7 @@ def test_cancellation_does_not_interrupt_a_finally_block():
     assert (done, state(handle)) == (["work", "unlock a", "unlock b"], "cancelled")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("during", ["book", None])
 def test_cleanup_can_retry_sleep_and_wait_for_children(during):
     keys = []
@@ -302,6 +306,7 @@ def test_cleanup_can_wait_for_the_children_and_signals_of_the_cancelled_job():
     assert done == ["child", "undo ['child'] ok"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("during", ["book", None])
 def test_cleanup_that_fails_can_be_retried(during):
     is_down = True
@@ -332,6 +337,7 @@ def test_cleanup_that_fails_can_be_retried(during):
     assert (done, get_job(failed.id).job.state) == (["book", "unlock", "refund"], "succeeded")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("during", ["fast", None])
 def test_concurrent_steps_finish_before_the_cleanup_starts(during):
     async def function(ctx):
@@ -354,6 +360,7 @@ def test_concurrent_steps_finish_before_the_cleanup_starts(during):
     assert cleanup_states() == ([] if during else [("succeeded",)])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("during", ["b", None])
 def test_each_task_of_a_group_runs_its_own_cleanup(during):
     async def function(ctx):
@@ -504,6 +511,7 @@ def test_cleanup_job_knows_that_a_sleep_had_ended(clock):
     assert done == ["undo ['book']"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("during", ["book", None])
 def test_cancellation_ends_a_race(during):
     def sync(ctx):

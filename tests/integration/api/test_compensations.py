@@ -56,6 +56,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_compensations_run_newest_first_and_without_a_replay(ending, clock):
     runs = []
@@ -170,6 +171,7 @@ def remove_untyped(group):
     done.append(group.name)
 
 
+@pytest.mark.first_case
 @override_belay(ENCRYPTION_KEYS=[b"k" * 32])
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_saved_instances_are_loaded_when_the_compensation_runs(encrypted):
@@ -226,6 +228,7 @@ def test_job_with_compensations_cannot_continue_as_new():
     assert "withdraw" in last_error(start(lambda ctx: [trip(ctx), ctx.continue_as_new()]))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("source", [fail_once, step(max_attempts=1)(fail_once)], ids=["plain code", "step"])
 @pytest.mark.parametrize("ending", ["raise", "raise from", "raise another", "fail"])
 def test_refunded_order_is_not_shipped(source, ending):
@@ -323,6 +326,7 @@ async def dispatch(ctx):
     await TABLE["async"](ctx)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "function",
     [

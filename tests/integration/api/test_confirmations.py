@@ -118,6 +118,7 @@ FINAL_WORK = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("work", FINAL_WORK.values(), ids=FINAL_WORK)
 def test_fork_repeats_final_work_only_with_confirm(work):
     handle = start(lambda ctx: [do("quote"), work(ctx), ctx.step("ship", lambda: None)])

@@ -89,6 +89,7 @@ def test_answer_must_name_the_link_that_asked():
     assert handle.result(timeout=0) is True
 
 
+@pytest.mark.first_case
 @with_and_without_key
 @pytest.mark.parametrize("link", [0, 1])
 def test_any_id_has_the_state_and_the_steps_of_the_last_link(unique, link):
@@ -157,6 +158,7 @@ def test_commands_take_the_first_id():
     assert handle.result(timeout=0) is True
 
 
+@pytest.mark.first_case
 @with_and_without_key
 def test_erasing_covers_every_link_of_a_finished_job_and_no_other_job(unique):
     other = start(unique=unique)
@@ -181,6 +183,7 @@ def test_job_with_a_copy_of_a_links_meta_is_another_job():
     assert client.get_row(handle.id).input != ERASED
 
 
+@pytest.mark.first_case
 @with_and_without_key
 @pytest.mark.parametrize("link", [0, -1])
 def test_tree_cancel_reaches_the_children_of_every_link_after_pruning(clock, unique, link):
@@ -229,6 +232,7 @@ def test_first_id_works_after_an_earlier_version_pruned_its_row(clock):
     assert client.cancel(first_id, tree=True).state == "cancelled"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("count", [1, FEW_CHILDREN + 1])
 def test_parent_gets_one_outcome_per_child(clock, count):
     def parent(ctx):
@@ -258,6 +262,7 @@ def test_call_and_fork_have_the_last_result_of_a_child():
     assert handle.result(timeout=0) == fork.result(timeout=0) == [2, [2]]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("count", [1, 2])
 def test_child_ends_a_race_when_its_last_link_finishes(clock, count):
     def parent(ctx):

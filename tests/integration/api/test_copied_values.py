@@ -83,6 +83,7 @@ def test_changing_what_was_read_leaves_the_stored_job_alone():
     assert handle.result() == {"ids": [1]}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("number", [1e16, -2.5e19, 1.2345678901234567e16, 1.7976931348623157e308])
 def test_large_float_stays_a_float(number):
     value = [number, {"1e+20]": f'\\":{number},'}, 1e-7, 10**16]
@@ -97,6 +98,7 @@ def typed(value: list[int]):
     return value
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("bind", "expected"),
     [

@@ -222,6 +222,7 @@ def test_command_sets_unique_key() -> None:
     assert rows()[0].opts == {"unique": "k"}
 
 
+@pytest.mark.first_case
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("column", "value", "message"),
@@ -364,6 +365,7 @@ def fire_after_restart() -> list[datetime]:
     return [fired.slot for fired in schedules.make_scheduler(storage_for_client().storage).fire_due()]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("origin", ["new row", "row", "settings"])
 @pytest.mark.parametrize(
     ("edit", "slots"),
@@ -599,6 +601,7 @@ def test_run_now_does_not_affect_regular_runs(clock: SimClock) -> None:
     assert schedules.get("echo").last_slot == minute(12, 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("events", "last_run"),
     [

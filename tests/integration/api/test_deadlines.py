@@ -261,6 +261,7 @@ def test_late_event_gives_no_run(name, monkeypatch):
     assert state(handle) == "cancelled"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("sender", "expected"), [("north", "succeeded"), ("south", "cancelled")])
 def test_tenants_signal_that_came_in_time_gives_one_more_run(sender, expected):
     def race(ctx):

@@ -157,6 +157,7 @@ def diverge(function):
     return handle
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("function", "texts", "work"),
     [
@@ -191,6 +192,7 @@ def test_divergence_freezes_the_job_until_it_is_accepted(function, texts, work):
     assert (handle.refresh().state, sorted(done), reported()) == (state, sorted(work), "")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("function", "text"),
     [
@@ -299,6 +301,7 @@ DEPLOYMENTS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("change", DEPLOYMENTS)
 @override_belay(META=[f"{__name__}.capture"], ENCRYPTION_KEYS=[b"k" * 32])
 def test_deployment_does_not_change_the_identity_of_a_call(change):
@@ -319,6 +322,7 @@ def test_deployment_does_not_change_the_identity_of_a_call(change):
         assert (finish(handle), done) == ("succeeded", ["enqueue", "call", "spawn"] * 2)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("change", DEPLOYMENTS)
 @override_belay(ENCRYPTION_KEYS=[b"k" * 32])
 def test_unrecorded_enqueue_is_found_after_a_deployment(change, clock):

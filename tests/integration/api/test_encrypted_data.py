@@ -355,6 +355,7 @@ CHILDREN = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", CHILDREN)
 def test_child_inherits_encryption(name):
     get_child, inherits = CHILDREN[name]
@@ -367,6 +368,7 @@ def test_child_inherits_encryption(name):
     assert [is_encrypted(one.input) for one in children] == [inherits, False]
 
 
+@pytest.mark.first_case
 @committed
 @pytest.mark.parametrize(
     ("parents", "childs", "is_shown"),

@@ -99,6 +99,7 @@ WAYS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", ["first", "after a step", "in a step"])
 @pytest.mark.parametrize("way", WAYS)
 def test_resumed_job_gets_the_same_handles(way, place):
@@ -169,6 +170,7 @@ def test_finally_block_does_not_enqueue_when_the_job_parks():
     assert sent() == [1, 2]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("option", ["meta", "unique", "partition_key"])
 def test_calls_that_differ_only_in_an_option_are_told_apart(option):
     tenants = iter(["ab", "bc"])
@@ -304,6 +306,7 @@ def test_retry_of_a_step_enqueues_again():
     assert sent() == [1, 1]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("code", ["enqueue", "pay enqueue", "enqueue pay", "pay enqueue raise"])
 def test_polling_job_enqueues_in_every_run(code, clock):
     polls = iter([True, True, False])
@@ -357,6 +360,7 @@ def test_worker_lost_before_the_record_does_not_repeat_the_enqueue(clock):
     assert sent() == [1]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("point", "expected"), [("$sleep:a", [1, 2, 2]), ("pay#1", [1, 2, 2]), (None, [1, 2])]
 )

@@ -84,6 +84,7 @@ def clear():
         handle.cancel()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("name", "ending", "cells"), list_cases())
 def test_option_is_honoured_or_refused(name, ending, cells, clock):
     way, wrong, definitions = WAYS[name], [], dict(registry._by_kind)

@@ -51,6 +51,7 @@ def fire(function, clock, *, late=0, **options):
 CALLS = {"fail": ["Why"], "cancel": ["Why"], "snooze": [5], "sleep": ["nap", 5], "continue_as_new": []}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_step", [False, True])
 @pytest.mark.parametrize("method", CALLS)
 def test_forgotten_await_fails_the_job(clock, method, has_step):
@@ -106,6 +107,7 @@ def second_database():
         del connections.settings["ledger"], connections["ledger"]
 
 
+@pytest.mark.first_case
 @committed
 @pytest.mark.parametrize(
     ("opened", "rolled_back", "jobs", "warnings"),
@@ -167,6 +169,7 @@ def define_export(seen, *, is_async=False, **options):
     return define(export_async if is_async else export, **options)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_async", [False, True])
 def test_every_link_sees_the_schedule(clock, is_async):
     seen = set()
@@ -256,6 +259,7 @@ def test_other_jobs_do_not_inherit_the_schedule(clock):
 # Expiry
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("options", "late", "waits", "state"),
     [

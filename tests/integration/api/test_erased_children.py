@@ -145,6 +145,7 @@ def get_child(name):
     return child
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", ["Ada Byron", 'cancel "Ada Byron"'])
 @pytest.mark.parametrize(
     "function",
@@ -291,6 +292,7 @@ def declines_after_another_child(ctx):
     declines(ctx)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [declines, declines_after_another_child])
 def test_retried_parent_replays_the_exceptions_of_its_other_steps(function):
     def main(ctx):

@@ -267,6 +267,7 @@ def test_an_enqueued_job_without_arguments_or_with_its_own_tag_is_left_alone():
     assert len(client.list_jobs(states=["ready"])) == 2
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("read", ["result", "typed_result", "aresult"])
 def test_the_placeholder_of_an_erased_job_is_not_its_result(read):
     """Another customer's job may have found the erased job as a duplicate."""

@@ -230,6 +230,7 @@ WAYS = {
 MERGE = {("handlers", "handle"), ("forks", "bulk"), ("result in a parent's fork", "tag")}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("place", "way"),
     [

@@ -28,6 +28,7 @@ def check(name, clock, **options):
     assert (handle.refresh().state, sorted(service.accepted)) == ("succeeded", expected)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_survives_an_error_at_each_request(name, clock):
     for number, _ in enumerate(PROGRAMS[name][1], 1):
@@ -35,12 +36,14 @@ def test_program_survives_an_error_at_each_request(name, clock):
         check(name, clock)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_survives_a_crash_at_its_last_request(name, clock):
     service.reset(LeaseLost, len(PROGRAMS[name][1]))  # The attempt ends without an ack.
     check(name, clock)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program_survives_interruptions(name, clock):
     service.reset()

@@ -41,6 +41,7 @@ CALLS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_undo", [True, False])
 @pytest.mark.parametrize("has_later_call", [True, False])
 @pytest.mark.parametrize("way", CALLS)

@@ -63,6 +63,7 @@ def test_dump_is_restored_and_can_be_loaded_again(dump: Callable[..., str], labe
     assert jobs.echo.enqueue(1).id == 3
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "arguments", ["belay", "belay.step", "belay.event", "belay.signal", "belay.job --pks=2"]
 )

@@ -28,6 +28,7 @@ def test_messages_name_the_step_and_the_cures(fail):
     assert [one.code for one in bulk.retry(bulk.where(states=["failed"]))] == ["undone"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "force",
     [

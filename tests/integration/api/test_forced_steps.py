@@ -24,6 +24,7 @@ from tests.integration.api.programs import (
 clock, fail = programs.clock, forced_retry_helpers.fail
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("where", ["job", "step"])
 @with_several_calls
 def test_steps_follow_the_handler(fail, where):
@@ -123,6 +124,7 @@ async def unlock_async():
     done.append(current_step().idempotency_key)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("work", [fail_once, step(max_attempts=1)(fail_once)], ids=["plain", "step"])
 @pytest.mark.parametrize("release", [unlock, step(name="outer")(lambda: unlock())], ids=["direct", "nested"])
 def test_step_in_finally_runs_again_once_with_its_key(work, release):

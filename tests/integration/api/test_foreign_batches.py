@@ -103,6 +103,7 @@ def test_cancel_keeps_elixir_completion_job() -> None:
     assert handle.on_complete.state == "cancelled"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
 @pytest.mark.parametrize(
     ("name", "result"), [("sync", 7), ("async", 7), ("chunk", 7), ("declared", INPUT), ("keywords", INPUT)]

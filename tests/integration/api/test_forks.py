@@ -94,6 +94,7 @@ def prune(clock, state):
     )
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
@@ -148,6 +149,7 @@ def test_step_gets_its_attempts_back(name):
     assert result(start(lambda: draft() + charge("offline")).fork(name)) == "of1"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("name", "expected"), [("go#1", [3, 4]), ("go#2", [1, 3]), ("$await:go:2", [1, 3])])
 def test_fork_from_a_wait(name, expected, clock):
     def answer(handle, *payloads):
@@ -172,6 +174,7 @@ def test_pending_wait_gets_a_new_deadline(name, clock):
     assert run(original.fork(name)).job.ready_at - original.job.ready_at == timedelta(seconds=40)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("name", "hours"), [("pause#1", 2), ("pause#2", 1), ("send", 0)])
 def test_fork_from_a_sleep(name, hours, clock):
     original = start(lambda ctx: ctx.sleep("pause", 3600) or ctx.sleep("pause", 3600) or send())
@@ -180,6 +183,7 @@ def test_fork_from_a_sleep(name, hours, clock):
     assert (clock.now() - began) // timedelta(hours=1) == hours
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("stage", ["pending", "answered", "finished"])
 def test_approval_is_requested_again(stage, clock):
     original = start(lambda: [draft(), approvals.request("Send?", timeout=60).by, send()])

@@ -98,6 +98,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("change", CHANGES)
 def test_rollback_saves_the_order(change):
     handle = break_job(new=CHANGES[change])
@@ -105,6 +106,7 @@ def test_rollback_saves_the_order(change):
     assert (roll_back(handle), done) == ("succeeded", ["charge", "ship"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("form", ["@step", "ctx.step", "approval"])
 def test_mismatch_of_arguments_names_ignore_args_where_that_rescues_the_job(form):
     def ask(prompt):
@@ -153,6 +155,7 @@ def test_mismatch_inside_a_handler_does_not_stop_the_job_for_good():
     assert (roll_back(handle, define("charge")), done) == ("succeeded", ["fallback", "charge", "ship"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "options", [{"max_attempts": 1}, {"give_up_on": [Exception]}, {"retry_on": [OSError]}]
 )
@@ -199,6 +202,7 @@ def test_error_after_a_rollback_does_not_find_the_attempts_spent(clock):
     assert (roll_back(handle, lambda ctx: [buy(ctx), fail_once()]), done) == ("succeeded", ["charge", "ship"])
 
 
+@pytest.mark.release
 def test_job_with_more_attempts_than_stored_errors_is_frozen():
     assert break_job(max_attempts=55).state == "paused"
 
@@ -304,6 +308,7 @@ def test_pending_cancellation_wins():
     assert handle.job.errors[-1]["reason"] == "changed my mind"
 
 
+@pytest.mark.release
 def test_command_resumes_only_the_jobs_that_a_mismatch_froze():
     by_operator = start(buy, kind="programs.other")
     by_operator.freeze()
@@ -354,6 +359,7 @@ async def ignoring_errors(*coroutines):
     await asyncio.gather(*coroutines, return_exceptions=True)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("together", [in_group, ignoring_errors])
 def test_mismatch_in_a_concurrent_task(together):
     def define(first):
@@ -442,6 +448,7 @@ def test_cleanup_job_is_frozen():
     assert (roll_back(cleanup, define(lambda: do("book"))), done) == ("succeeded", ["book", "release"])
 
 
+@pytest.mark.release
 def test_compensation_that_was_removed_waits_for_the_rollback(monkeypatch):
     handle = start(buy)
     handle.cancel()
@@ -483,6 +490,7 @@ def test_problems_search_only_the_queues_that_have_frozen_jobs():
     assert {"\"queue\" IN ('mail')" in sql for sql in list_searches()} == {True}
 
 
+@pytest.mark.release
 def test_problems_are_grouped_by_kind_and_difference_and_end_with_the_freeze():
     break_job(), break_job(), break_job(new=lambda ctx: None), break_job(kind="programs.second")
     problems = list_problems()

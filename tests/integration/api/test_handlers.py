@@ -110,6 +110,7 @@ def has_child(way):
     return way.endswith(("child", "spawn"))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("way", WAYS)
 def test_error_without_a_record_is_final(way):
     handle = run(refunds(way))
@@ -124,6 +125,7 @@ def test_error_without_a_record_is_final(way):
         assert client.replay(handle.id).agrees
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("way", "delivery"),
     [
@@ -160,6 +162,7 @@ def dies_while_refunding():
     die()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_undo", [True, False])
 @pytest.mark.parametrize(
     "onward",
@@ -189,6 +192,7 @@ def test_crash_inside_the_refund(onward, has_undo):
     assert (rerun(handle), done.count("refunded")) == ("succeeded", 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", ["task", "step", "pool"])
 def test_handler_inside_a_task_or_a_step_is_missed_once_that_has_ended(place):
     def check():
@@ -216,6 +220,7 @@ def test_handler_inside_a_task_or_a_step_is_missed_once_that_has_ended(place):
     assert (rerun(handle), done[2:]) == ("succeeded", ["ship"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("way", CALLS)
 def test_fallback_that_every_run_takes_survives_crashes_waits_and_later_errors(way):
     def order(ctx):
@@ -341,12 +346,14 @@ def falls_back(cause, then):
     return order
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("cause", RECORDED)
 def test_new_error_in_the_handler_of_a_recorded_one_is_retried(cause):
     handle = run(falls_back(cause, lambda error: (fail_once(1), fail_once(2), do("letter"))))
     assert (handle.state, sorted(done)) == ("succeeded", ["charge", "letter", "mail", "remind"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("cause", RECORDED)
 def test_group_unfreeze_continues_the_handler_of_a_recorded_error(cause):
     handle = run(falls_back(cause, lambda error: (look_up(), do("letter"))))
@@ -373,6 +380,7 @@ def test_recorded_error_that_escapes_as_a_cause_stops_the_job_at_once(cause):
     )
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("has_undo", [True, False])
 @pytest.mark.parametrize("cause", ["step", "child"])
 def test_retry_by_id_runs_the_failed_call_and_does_not_lose_an_equal_enqueue(cause, has_undo):
@@ -391,6 +399,7 @@ def test_retry_by_id_runs_the_failed_call_and_does_not_lose_an_equal_enqueue(cau
     assert (rerun(handle), done) == ("succeeded", ["charge", "delayed", "sync", "ship", "sync"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("work", [look_up, ship])
 def test_retry_is_refused_after_a_withdrawal(work, is_first):

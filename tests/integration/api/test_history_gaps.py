@@ -64,6 +64,7 @@ def checks_before_block():
     reserves_and_charges()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -131,6 +131,7 @@ def checkout(order):
     charge(order)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("call", [charge, charge_atomically, charge_in_block, charge_in_loop, pay])
 def test_unguarded_addition(call):
     handle = start(lambda: call("a"))
@@ -152,6 +153,7 @@ def test_unguarded_addition_to_an_async_job(monkeypatch):
     assert (finish(handle), sent()) == ("succeeded", ["a1", "a1"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("call", [charge, pay])
 @pytest.mark.parametrize("change", ["step", "same step", "argument"])
 def test_guard_is_false_for_a_job_that_has_begun_the_next_call(call, change):
@@ -199,6 +201,7 @@ def test_guard_is_true_after_a_task_that_has_abandoned_a_call():
     assert (finish(handle), handle.result()) == ("succeeded", True)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("field", ["attempt", "name", "idempotency_key"])
 @pytest.mark.parametrize("state", ["usable", "failed", pytest.param("read-only", marks=pytest.mark.postgres)])
 def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state, field):
@@ -220,6 +223,7 @@ def test_guard_ahead_of_a_failed_step_is_false_only_if_it_has_read_its_key(state
     assert (finish(handle), handle.result()) == ("succeeded", field != "idempotency_key")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("failure", ["error", "timeout"])
 @pytest.mark.parametrize("asks", [(False,), (True,), (True, False), (False, True)], ids=str)
 def test_guard_ahead_of_a_failed_async_step_is_false_if_it_has_asked(clock, asks, failure):
@@ -329,6 +333,7 @@ def charge_or_give_up(order):
         send(order)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("call", [charge, pay, charge_or_give_up])
 def test_job_freezes_before_it_sends_a_call_under_a_new_key(call):
     handle = start(lambda: call("a"), max_attempts=2)
@@ -511,6 +516,7 @@ def declined(order):
     raise PermissionError
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("old", "new", "is_reported"),
     [(charge, do, True), (charge, charge, False), (declined, do, False)],

@@ -70,6 +70,7 @@ WAYS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("way", "options"),
     [
@@ -104,6 +105,7 @@ def test_job_is_refused_a_key_but_not_the_ones_that_it_gets_by_default(start):
     assert len(list_rows()) == 3
 
 
+@pytest.mark.first_case
 @every_key
 @pytest.mark.parametrize(("stored", "held_for"), [(NORTH, [True, False]), ({"tenant": None}, [False, False])])
 def test_earlier_key_holds_only_for_the_tenant_in_its_meta(options, stored, held_for):
@@ -134,6 +136,7 @@ def test_job_without_a_tenant_is_not_a_tenants_address():
             call(NORTH, client.send, "key", "north")
 
 
+@pytest.mark.first_case
 @every_key
 @pytest.mark.parametrize(("stored", "is_held"), [(NORTH, False), ({"tenant": None}, True), ({}, True)])
 def test_tenants_earlier_job_does_not_hold_the_key_of_a_call_without_one(options, stored, is_held):

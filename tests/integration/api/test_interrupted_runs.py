@@ -42,6 +42,7 @@ def leave_interrupt_pending(reason):
         run.interrupt(reason)
 
 
+@pytest.mark.first_case
 @reasons
 @pytest.mark.parametrize("interrupted_run", [1, 2])
 def test_enqueue_with_a_pending_interrupt_is_made_once(reason, interrupted_run):

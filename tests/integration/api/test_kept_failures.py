@@ -95,6 +95,7 @@ def test_failures_beyond_the_bound_are_reported(clock, monkeypatch, caplog):
     assert "discarded:pay_out" not in list_problems()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("periods", [{}, {"failed": "1d"}])
 def test_old_cleanup_job_still_has_its_failed_child(clock, periods):
     def order(ctx):

@@ -43,6 +43,7 @@ def test_other_defaults_and_passed_arguments_are_kept():
     assert enqueue("unique", by_language, language=None) == "map-None"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("option", ["unique", "window", "debounce", "serial"])
 @pytest.mark.parametrize(
     ("function", "held"),

@@ -143,6 +143,7 @@ def has_caller(way):
     return not any(way is other for name, other in WAYS.items() if name.startswith(names))
 
 
+@pytest.mark.first_case
 @over_ways(lambda way: honours(way, "unique"))
 def test_duplicate_of_another_kind_raises_or_is_stored_as_failed(way, clock):
     for number, scope in enumerate(list_scopes(way)):
@@ -234,6 +235,7 @@ def prune(clock):
     return storage().prune_jobs(RetentionPolicy({"succeeded": timedelta(0)}), now=clock.now())
 
 
+@pytest.mark.first_case
 @over_ways(lambda way: honours(way, "unique within"))
 def test_always_key_outlives_its_job(way, clock):
     cell, error = create(way, clock, unique=Unique("event-1", scope="always"))
@@ -281,6 +283,7 @@ def test_kept_key_is_found_under_a_former_kind(clock):
 # Serial jobs that expire
 
 
+@pytest.mark.first_case
 @over_ways(lambda way: honours(way, "serial"))
 def test_wait_for_the_turn_counts_toward_expires(way, clock):
     for wait, state in ((599, "succeeded"), (601, "cancelled")):
@@ -350,6 +353,7 @@ def test_cleanup_job_does_not_expire(clock):
 # meta and call_kind()
 
 
+@pytest.mark.first_case
 @over_ways(lambda way: "meta" in way.takes)
 def test_meta_is_merged_by_key(way, clock):
     cell, error = create(way, clock, meta={"team": "red", "size": 1}, overrides={"meta": {"size": 2}})

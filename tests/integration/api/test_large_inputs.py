@@ -52,6 +52,7 @@ def fall_back(ctx):
     return ctx.call(store, "short")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("path", PATHS)
 def test_input_is_rejected_before_it_is_serialized(path, monkeypatch):
     sizes, original = [], orjson.dumps

@@ -129,6 +129,7 @@ every_program = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.first_case
 @every_program
 @pytest.mark.parametrize("keeps_old_class", [False, True])
 def test_a_class_with_an_importable_base_reaches_its_handler(program, keeps_old_class):
@@ -141,6 +142,7 @@ def test_a_class_with_an_importable_base_reaches_its_handler(program, keeps_old_
     assert sdk.Declined.seen == ("hook",)
 
 
+@pytest.mark.first_case
 @every_program
 @pytest.mark.parametrize("keeps_old_class", [False, True])
 def test_otherwise_the_run_is_a_mismatch_and_the_next_one_has_the_class(program, keeps_old_class):
@@ -242,6 +244,7 @@ def keeps_its_errors(ctx):
     ctx.wait_signal("go")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "program", [loops_over_steps, loops_over_named_steps, loops_over_async_steps, keeps_its_errors]
 )

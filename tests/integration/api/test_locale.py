@@ -63,6 +63,7 @@ def test_fixed_offset():
     assert handle.result() == -5400
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "stored", [None, "de", [], ["../x", "../x"], ["xx", "Mars/Base"], [[], {}], [None, 10**6], [7, "Europe"]]
 )

@@ -55,6 +55,7 @@ def logs_and_resumes(ctx):
     do("ship")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("send", WAYS.values(), ids=WAYS)
 def test_text_may_differ_in_each_run(handle_with, send):
     times = count()

@@ -98,6 +98,7 @@ def retries_a_step_once_and_waits(ctx):
     ctx.wait_signal("go")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [errs, errs_in_a_step, polls_and_then_errs, waits_for_an_erring_child])
 def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(function):
     miss_deadline(deploy(function, **OPTIONS).enqueue())
@@ -110,6 +111,7 @@ def test_job_that_fails_until_a_deadline_is_a_problem_until_it_is_dismissed(func
     assert [one.dismissed for one in group_failures(include_dismissed=True).groups] == [1]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "function",
     [
@@ -148,6 +150,7 @@ def source():
     read()
 
 
+@pytest.mark.release
 def test_exceeded_budget_is_the_failure_of_its_own_job():
     def research(ctx):
         ctx.map_children("sources", source, [{}] * 6, return_exceptions=True)
@@ -160,6 +163,7 @@ def test_exceeded_budget_is_the_failure_of_its_own_job():
     assert (warnings(), Job.objects.succeeded().count()) == ([], 7)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("remedy", ["retry", "clear"])
 def test_exceeded_budget_of_a_job_that_has_succeeded_is_one_problem(remedy):
     def research(ctx):

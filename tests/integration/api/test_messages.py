@@ -85,6 +85,7 @@ def collector(request):
     return define(request.param)
 
 
+@pytest.mark.first_case
 def test_messages_arrive_in_order_and_get_their_replies(collector):
     handle = collector.using(unique="chat").enqueue(count=4)
     receipts = [handle.send("a"), client.send(handle.id, "b"), client.send("chat", "c")]
@@ -249,6 +250,7 @@ async def arace(ctx):
     return ["go" if go in done else "message", (await ctx.receive()).payload]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [race, arace])
 @pytest.mark.parametrize(("first", "expected"), [("go", ["go", 1]), ("message", ["message", 2])])
 def test_loser_of_a_race_consumes_nothing(clock, function, first, expected):
@@ -262,6 +264,7 @@ def test_loser_of_a_race_consumes_nothing(clock, function, first, expected):
     assert handle.replay().agrees
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("then", ["receive", "resume", "continue", "leave"])
 def test_receive_that_is_cancelled_while_taking_gives_the_message_back(monkeypatch, then):
     record, hooks = MessageWait.record, []
@@ -416,6 +419,7 @@ def test_command_sends_a_message():
     assert result(handle) == ["hi"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("unique", [None, "chat"])
 def test_first_handle_follows_the_continuations(collector, unique):
     first = collector.using(unique=unique, priority=3, meta={"a": 1}, max_attempts=7).enqueue(

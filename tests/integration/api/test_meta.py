@@ -140,6 +140,7 @@ def watcher(ctx: Any, team: str) -> None:
     ctx.call(async_child)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "options",
     [{"budget": Budget(usd=1)}, {"deadline": "1h"}, {"unique": Unique("key", replace=True)}],

@@ -50,6 +50,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("change", CHANGES)
 def test_next_call_was_comes_first_if_a_newer_job_is_unfinished(change):
     old, new = map(release, CHANGES[change])
@@ -59,12 +60,14 @@ def test_next_call_was_comes_first_if_a_newer_job_is_unfinished(change):
         assert text.index("next_call_was()") < text.index("roll back")
 
 
+@pytest.mark.release
 def test_rollback_is_advised_if_the_newer_jobs_have_finished():
     old, new = map(release, CHANGES["added step"])
     assert finish(new) == "succeeded"
     assert_advises_rollback(old)
 
 
+@pytest.mark.release
 def test_rollback_is_advised_if_the_other_jobs_are_older_or_on_another_branch():
     branch, _, old = (release(calls) for calls in (lambda ctx: ctx.call(later, 1), *[lambda ctx: do(1)] * 2))
     deploy(lambda ctx: [check(), do(1)])
@@ -89,6 +92,7 @@ def test_rollback_is_advised_for_other_arguments_which_next_call_was_cannot_tell
     assert_advises_rollback(old)
 
 
+@pytest.mark.release
 def test_advice_after_a_rollback_finishes_the_jobs_of_both_versions():
     before, after = CHANGES["added step"]
     old, new = release(before), release(after)
@@ -100,6 +104,7 @@ def test_advice_after_a_rollback_finishes_the_jobs_of_both_versions():
     assert (finish(old), new.refresh().state) == ("succeeded", "succeeded")
 
 
+@pytest.mark.release
 def test_advice_about_an_error_before_the_recorded_calls_does_not_blame_the_code(caplog):
     down = set()
 

@@ -66,6 +66,7 @@ def collect_in_a_step(ctx):
     step(name="outer")(lambda: collect(ctx))()
 
 
+@pytest.mark.first_case
 @interrupted
 @pytest.mark.parametrize("function", [collect, collect_async, collect_beside_a_task, collect_in_a_step])
 def test_handled_failure_is_raised_again(function, interrupt):
@@ -95,6 +96,7 @@ def test_call_that_timed_out_does_not_run_again():
     assert done == ["started", "invoiced"]
 
 
+@pytest.mark.first_case
 @interrupted
 def test_polling_one_name_replays_each_failure(interrupt):
     def main(ctx):
@@ -118,6 +120,7 @@ def test_polling_one_name_replays_each_failure(interrupt):
     assert handle.replay().agrees
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("leave", ["snooze", "retry"])
 def test_polling_by_starting_again_calls_the_function_again(leave):
     def main(ctx):
@@ -132,6 +135,7 @@ def test_polling_by_starting_again_calls_the_function_again(leave):
     assert (finish(handle), handle.result()) == ("succeeded", "ready")
 
 
+@pytest.mark.first_case
 @interrupted
 @pytest.mark.parametrize(
     "call",
@@ -155,6 +159,7 @@ def test_snooze_reopens_a_recorded_failure(call, interrupt):
     assert done == ["ordered"] + ["checked"] * 4
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "invoice",
     [
@@ -191,6 +196,7 @@ def test_next_try_gets_the_signal_of_the_failed_one(interrupt):
     assert (finish(deploy(main).enqueue(), interrupt=interrupt), done) == ("succeeded", ["charged"])
 
 
+@pytest.mark.first_case
 @interrupted
 def test_each_try_has_its_own_inner_calls(interrupt):
     def attempt(ctx, number):
@@ -230,6 +236,7 @@ def pay(name, token=None):
     done.append(name)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "call",
     [

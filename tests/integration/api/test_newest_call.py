@@ -154,6 +154,7 @@ def test_a_running_job_stops_before_the_new_one_starts(order, in_thread):
     assert seen == ["charge 1", "refund 1", "charge 2", "pack 2"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("way", ["spawn", "continue"])
 def test_descendants_are_undone_first(order, way):
     order.enqueue(1, way)
@@ -164,6 +165,7 @@ def test_descendants_are_undone_first(order, way):
     assert (sorted(money()[:2]), money()[2:]) == (["refund 1", "refund 10"], ["charge 2"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("remedy", ["retry", "dismiss"])
 def test_a_failed_cleanup_holds_every_later_call(order, remedy):
     broken.add("refund 1")
@@ -182,6 +184,7 @@ def test_a_failed_cleanup_holds_every_later_call(order, remedy):
     assert money() == ["charge 1", *(["refund 1"] if remedy == "retry" else []), "charge 3"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("remedy", ["unfreeze", "cancel"])
 @pytest.mark.parametrize("number", [1, 10], ids=["holder", "child"])
 def test_a_frozen_job_is_not_cancelled(order, remedy, number):
@@ -230,6 +233,7 @@ def test_another_job_can_replace(order):
     assert money() == ["charge 1", "refund 1", "charge 2"]
 
 
+@pytest.mark.first_case
 @committed
 @pytest.mark.parametrize("way", ["plain", "atomic", "step", "many"])
 @pytest.mark.parametrize("has_newer", [True, False])
@@ -314,6 +318,7 @@ def test_another_kind_is_replaced_only_if_the_key_is_shared(order):
     assert state(first) == "cancelled"
 
 
+@pytest.mark.release
 def test_a_schedule_replaces_its_previous_run(order, clock):
     schedules.put("hourly", "0 * * * *", order, input={"number": 1}, unique=Unique("run", replace=True))
     crons = Crons()
@@ -347,6 +352,7 @@ def test_a_call_takes_effect_when_it_commits(order, in_thread):
     assert (seen, state(first), state(newest)) == (["ready"], "cancelled", "ready")
 
 
+@pytest.mark.first_case
 @committed
 @pytest.mark.postgres
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "SERIALIZABLE"])
@@ -364,6 +370,7 @@ def test_the_last_commit_wins(order, in_thread, monkeypatch, is_lost, isolation)
     assert money() == ["charge 1"]
 
 
+@pytest.mark.first_case
 @committed
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_a_plain_call_follows_a_running_job_that_is_cancelled(order, in_thread, is_atomic):

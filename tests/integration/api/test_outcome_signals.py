@@ -53,6 +53,7 @@ def enqueue_workflow(**deps):
     return handle, {row.wf_name: row.id for row in manual_worker.storage().workflow_jobs(handle.id)}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("method", CANCEL)
 def test_cancellation_reports_the_job_and_its_dependents_once(finished, method):
     _, ids = enqueue_workflow(a="", b="", c="ab", d="c", e="b")

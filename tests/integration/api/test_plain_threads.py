@@ -72,6 +72,7 @@ def timer():
         thread.join()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "work", [equal_calls, nested_threads, inside_an_unfinished_step, event_loop, queue_of_work, timer]
 )

@@ -94,6 +94,7 @@ def test_pruning_that_falls_behind():
         assert found() == {}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("skew_s", "direction"), [(300, "ahead of"), (-300, "behind")])
 def test_worker_with_a_wrong_clock(skew_s, direction):
     def beat(name, ago_s=0, **facts):

@@ -35,6 +35,7 @@ def run(function, **options):
     return handle.refresh()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_async", [False, True])
 def test_resume_does_not_move_the_value_backwards(is_async):
     seen = []

@@ -115,6 +115,7 @@ def test_resume_does_not_override_pause_in_settings() -> None:
         command("resume", "mail", "--dry-run")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("flags", [[], ["--dry-run"]])
 @pytest.mark.parametrize(
     ("before", "args", "status"),

@@ -108,6 +108,7 @@ def in_a_step_with_the_cap():
 WAYS = [in_atomic_steps, in_transactions, in_tasks, in_threads_of_tasks, in_a_pool, in_a_step_with_the_cap]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("interrupt", [False, pytest.param(True, marks=pytest.mark.release)])
 @pytest.mark.parametrize("function", [in_a_loop, *WAYS])
 def test_work_waits_at_a_cap_until_its_local_month_turns(function, interrupt):
@@ -121,6 +122,7 @@ def test_work_waits_at_a_cap_until_its_local_month_turns(function, interrupt):
     assert [spent(on=date(2040, month, 15)) for month in (1, 2)] == [3, 2]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("options", "batches"),
     [
@@ -181,6 +183,7 @@ def test_call_that_waits_for_one_limit_takes_nothing_from_another():
     assert done == [8, 8, 7]
 
 
+@pytest.mark.release
 def test_put_raises_one_key_until_it_is_restored(clock):
     main = deploy(lambda tenant: paid()(tenant))
     main.enqueue_many([{"tenant": tenant} for tenant in [7] * 14 + [8] * 4])
@@ -273,6 +276,7 @@ def test_deadline_applies_at_a_cap():
     assert (len(done), handle.refresh().state) == (3, "cancelled")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize(
     ("hours", "reads_key", "freezes"), [(25, True, True), (23, True, False), (25, False, False)]
@@ -332,6 +336,7 @@ def count_tokens(estimate, actual):
     ask(estimate, actual)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("calls", "hours"),
     [
@@ -351,6 +356,7 @@ def test_quota_of_tokens_counts_the_estimate_and_then_the_cost(calls, hours):
     assert [(at - START) // HOUR for at in times] == hours
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("cost", "calls"), [(DOLLAR, 2), (lambda _: DOLLAR, 2), (None, 2), (lambda _: Cost(), 5)]
 )
@@ -372,6 +378,7 @@ class Gauge:
             self.most = max(self.most, self.now)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("is_async", [False, True])
 def test_running_unit_ends_with_its_attempt_and_is_lent_to_one_call_at_a_time(is_async, is_nested):

@@ -46,6 +46,7 @@ def race(order, work, late):
     return get_winner(start(main))
 
 
+@pytest.mark.first_case
 @both_orders
 @pytest.mark.parametrize("late", DEADLINES.values(), ids=DEADLINES)
 def test_deadline_beats_longer_work(order, late):

@@ -24,6 +24,7 @@ def run(*arguments):
     return output.getvalue().strip()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("retrier", ["job", "step", "job that has advanced"])
 def test_lift_counts_the_delayed_jobs_and_its_command_runs_them(clock, retrier):
     refused = set()

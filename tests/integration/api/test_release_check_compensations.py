@@ -86,6 +86,7 @@ def assert_check_predicts_cleanup(handle, difference, refunds=1):
         assert cleanup_jobs()[0].job.errors[-1]["difference"] == difference
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("source", "module", "difference"),
     [
@@ -172,6 +173,7 @@ FLAKY = MONEY.replace('return "ch_1"', 'fail_once()\n    return "ch_1"').replace
 )
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("source", "module"), [(FLAKY, "new_money"), (RENAMED, "old_money")], ids=["moved", "renamed"]
 )
@@ -218,6 +220,7 @@ def test_model_of_an_instance_must_exist_but_its_row_is_not_read(monkeypatch):
     assert check() == {"Loading the arguments of the compensation 'refund' raised LookupError.": [handle.id]}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("original", ["waits", "is cancelled", "succeeds", "withdraws"])
 def test_shared_undo_counts_unless_the_other_job_keeps_the_work(original):
     def shares(ctx):

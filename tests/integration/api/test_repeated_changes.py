@@ -86,6 +86,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.first_case
 @each_call
 @pytest.mark.parametrize("name", CHANGES)
 def test_every_run_sees_the_change(call, name):
@@ -108,6 +109,7 @@ def test_every_run_sees_the_change(call, name):
     assert (seen, done) == ([describe(expected)] * 2, ["ran"] * 2)
 
 
+@pytest.mark.first_case
 @each_call
 def test_finding_survives_interruptions_and_a_failure(call):
     def fail(problems):
@@ -188,6 +190,7 @@ SHARED = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", SHARED)
 def test_replay_keeps_what_the_job_did_while_its_steps_ran(name):
     """The last steps end together, so the record of each has the container as the first outcome left it."""
@@ -264,6 +267,7 @@ def test_concurrent_steps_and_the_job_may_each_change_their_own_items():
     assert seen == [{"fetched": 440, "done": 8, **{f"page {number}": number for number in range(4)}}] * 2
 
 
+@pytest.mark.first_case
 @each_call
 @pytest.mark.parametrize(
     "item", [Group(pk=1), Report(), mark_safe("<b>"), "x" * 600_000], ids=lambda item: type(item).__name__

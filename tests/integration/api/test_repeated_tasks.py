@@ -49,6 +49,7 @@ WAYS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("send", "count"), WAYS.values(), ids=WAYS)
 def test_every_run_gets_the_same_result_without_sending_again(send, count, sent):
     results = []
@@ -109,6 +110,7 @@ print(Celery.send_task.__code__.co_name, group.apply_async.__code__.co_name)
 """
 
 
+@pytest.mark.release
 def test_celery_may_be_imported_after_startup(tmp_path):
     result = subprocess.run([sys.executable, "-c", LATE_IMPORT], cwd=tmp_path, capture_output=True, text=True)
     assert result.stdout == "send_once send_once\n", result.stderr

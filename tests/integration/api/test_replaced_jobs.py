@@ -52,6 +52,7 @@ def test_a_group_retry_skips_a_replaced_job_and_its_children(uploads):
     assert old.refresh().state == "cancelled"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("flags", [[], ["--children"]])
 def test_a_replaced_job_is_retried_by_its_id_with_a_warning(uploads, flags):
     old, new = uploads

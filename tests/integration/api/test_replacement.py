@@ -77,6 +77,7 @@ def replace_once(job_id, forks, point=None):
         forks.append(client.fork(job_id, point, replace=True))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("options", [{}, {"serial": "account"}])
 def test_rest_is_undone_before_the_fork_starts(options):
     original = start(trip, **options)
@@ -120,6 +121,7 @@ def test_replaced_job_cannot_go_on(clock):
     assert len(list(client.list_jobs())) == 2
 
 
+@pytest.mark.first_case
 @pytest.mark.postgres
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -170,6 +172,7 @@ def test_undo_is_not_lost_if_two_sweepers_find_a_replaced_job(clock):
     assert done.count("release a") == 1
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("replace", [False, True])
 def test_fork_waits_for_an_earlier_job_that_still_has_the_undo(replace):
     first = start(lambda ctx: [book_firmly("a"), ctx.wait_signal("go")], budget=Budget(usd="0.5"))

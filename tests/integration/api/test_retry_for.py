@@ -61,6 +61,7 @@ def fall_back(service, is_async=False, **options):
     return amain if is_async else main
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_async", [False, True])
 def test_step_makes_its_last_attempt_when_the_period_ends(service, is_async):
     handle = run(fall_back(service, is_async, **HOUR), max_attempts=1)
@@ -112,6 +113,7 @@ def test_options_are_checked():
         deploy(lambda: None, retry_for=0)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("form", ["sync", "async", "chunk", "timeout", "encrypted"])
 def test_job_is_retried_for_the_period_and_then_fails(service, form, settings):
     async def amain():
@@ -131,6 +133,7 @@ def test_job_is_retried_for_the_period_and_then_fails(service, form, settings):
     assert (rerun(handle), service.minutes[4:]) == ("failed", [60 + minute for minute in ATTEMPTS])
 
 
+@pytest.mark.release
 def test_period_outlasts_the_list_of_errors(service):
     handle = run(lambda: service(), retry_for="1h", backoff=[60])
     assert (handle.state, service.minutes) == ("failed", list(range(61)))
@@ -151,6 +154,7 @@ def test_job_gives_up_at_once_if_retry_after_is_past_the_period(service):
     assert (run(main, max_attempts=None, **HOUR).state, service.minutes) == ("failed", [0, 40])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("progress", ["step", "sleep", "snooze"])
 def test_progress_restarts_the_period(service, progress):
     def main(ctx):
@@ -237,6 +241,7 @@ def reserve():
     pass
 
 
+@pytest.mark.release
 def test_cleanup_keeps_its_attempts():
     def main(ctx):
         reserve()

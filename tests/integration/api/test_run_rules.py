@@ -89,6 +89,7 @@ def list_rule_records(handle):
     return [one.name for one in storage().get_steps(handle.id) if one.name.startswith(RULES)]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("first", FIRST_CALLS)
 def test_later_runs_see_the_same(first):
     handle = look.using(meta=AMOUNTS).enqueue(first)

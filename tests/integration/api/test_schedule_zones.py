@@ -36,6 +36,7 @@ def get_february_run():
     return schedules.next_runs("bill", count=1, after=datetime(2030, 1, 15, tzinfo=UTC))[0]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("expression", LOCAL)
 def test_fixed_hour_or_day_is_refused_without_a_zone(expression):
     with pytest.raises(InvalidCron, match=r"needs a timezone.*'America/Chicago'"):
@@ -48,6 +49,7 @@ def test_fixed_hour_or_day_is_refused_without_a_zone(expression):
     assert error.startswith('BELAY["CRONS"]["bill"]["timezone"]')
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("zone", "expression"),
     [*(("America/Chicago", one) for one in ANYWHERE), ("UTC", MONTHLY), ("Etc/UTC", MONTHLY)],

@@ -69,6 +69,7 @@ def states():
     return [row.state for row in rows()]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("first", "expected"),
     [("flaky", ["flaky"]), ("continue", ["continued"]), ("abort", ["report", "undo abort"])],
@@ -79,6 +80,7 @@ def test_later_jobs_wait_for_all_the_work_of_the_first(post, first, expected):
     assert seen == [*expected, "2", "3"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("way", ["plain", "step", "child", "handler"])
 def test_an_accident_freezes_a_job_that_holds_its_turn(way):
     broken = {0}

@@ -89,6 +89,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("work", "expected"), PROGRAMS.values(), ids=PROGRAMS)
 def test_call_settles_the_latest_earlier_step_with_equal_arguments(work, expected):
     assert finish(start(lambda ctx: [work(), ctx.fail("sold out")])) == "failed"
@@ -118,6 +119,7 @@ WAITS = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("wait", WAITS)
 def test_handler_of_a_job_that_is_cancelled_while_it_waits(wait):
     def main(ctx):
@@ -171,6 +173,7 @@ def test_interrupted_cleanup_does_not_count_a_call_twice(monkeypatch):
     assert (finish(handle, raise_failures=False), done) == ("failed", [A, A])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize(
     ("handler", "is_refused"),

@@ -84,6 +84,7 @@ def inbox():
     return define(main).enqueue(), lambda: list(received.values())
 
 
+@pytest.mark.first_case
 @styles
 def test_calls_after_a_polling_loop_are_made(style, inbox):
     (other, received), polls, seen = inbox, itertools.count(), []
@@ -123,6 +124,7 @@ def test_value_after_a_polling_loop_is_published_before_the_job_parks(style, clo
     assert handle.published() == "ready"
 
 
+@pytest.mark.first_case
 @styles
 def test_snoozing_job_makes_its_calls_in_every_run(style, inbox):
     (other, received), polls, seen = inbox, itertools.count(), []
@@ -147,6 +149,7 @@ def test_snoozing_job_without_steps_sends_in_every_run(inbox):
     assert received() == ["tick"] * 3
 
 
+@pytest.mark.first_case
 @styles
 def test_value_that_differs_in_each_run_does_not_move_backwards(style):
     ticks, seen = itertools.count(), []
@@ -179,6 +182,7 @@ def test_value_that_differs_in_each_run_does_not_replace_that_of_a_step():
     assert (seen, handle.published()) == (["half", "half"], "half")
 
 
+@pytest.mark.first_case
 @styles
 def test_finally_block_does_not_enqueue_when_a_step_backs_off(style):
     ran, errors = [], [OSError(), OSError()]
@@ -204,6 +208,7 @@ def test_finally_block_does_not_enqueue_when_a_step_backs_off(style):
     assert ran == [0]
 
 
+@pytest.mark.first_case
 @styles
 @pytest.mark.parametrize("wait", ["sleep", "signal"])
 def test_event_is_not_repeated_after_a_handled_step_succeeds(style, wait):
@@ -259,6 +264,7 @@ def test_message_in_a_transaction_is_sent_until_that_commits(inbox, clock):
     assert received() == [1]
 
 
+@pytest.mark.first_case
 @styles
 def test_replies_add_no_records_and_are_not_repeated_after_the_next_wait(style):
     runs = itertools.count()
@@ -341,6 +347,7 @@ def test_pool_threads_enqueue_once():
     assert sorted(ran) == [0, 1, 2, 3]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("style", ["sync", "async", "tasks"])
 def test_signal_is_not_repeated_by_a_resume(style):
     def waiter(ctx):

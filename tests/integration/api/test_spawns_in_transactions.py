@@ -37,6 +37,7 @@ def run_until_refused(function, **options):
     return handle
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("spawn", WAYS.values(), ids=WAYS)
 def test_job_freezes_until_the_spawn_has_left_the_block(spawn):
     def main(ctx):

@@ -100,6 +100,7 @@ def command(*args):
     return out.getvalue()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [plain, awaited, beside_a_sleep, in_a_race, in_a_new_run])
 def test_job_is_retrying_until_its_step_succeeds(function):
     handle = start(function)

@@ -62,6 +62,7 @@ def run(main):
     return settle(programs.deploy(main).enqueue())
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("main", [atomic_step, named_step, step_in_a_block, async_job])
 def test_lost_callback_freezes_the_job_until_a_person_accepts_that(main):
     handle = programs.deploy(main).enqueue()
@@ -76,6 +77,7 @@ def test_lost_callback_freezes_the_job_until_a_person_accepts_that(main):
     assert (settle(handle), done, Group.objects.count()) == ("succeeded", ["callback", "job"], 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize(
     ("options", "failures", "attempts", "state"),
@@ -116,6 +118,7 @@ def crash_after_commit(main):
     return handle
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "main", [atomic_step, named_step, async_job, pytest.param(step_in_a_block, marks=pytest.mark.postgres)]
 )

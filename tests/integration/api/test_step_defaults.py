@@ -76,6 +76,7 @@ def test_interruptions_do_not_prolong_a_backoff():
     assert (drain(interrupt=True).counts, done) == ({"succeeded": 1}, ["a"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("setting", "options", "outcomes"),
     [
@@ -109,6 +110,7 @@ def test_long_retry_after_suspends_the_job():
     assert run(lambda: call()) == ["snooze", "succeeded"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("options", [{"max_attempts": 1}, {"give_up_on": OSError}, {"retry_on": ValueError}])
 @pytest.mark.parametrize(("max_attempts", "attempts"), [(None, [1]), (2, [1, 2])])
 def test_only_default_attempts_follow_the_options_of_the_job(options, max_attempts, attempts):
@@ -275,6 +277,7 @@ USED_UP = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("name", USED_UP)
 def test_step_that_may_have_changed_its_argument_is_retried_in_a_new_run(name):
     assert (run(USED_UP[name]), done) == (["snooze", "succeeded"], ["a"])
@@ -326,6 +329,7 @@ def test_setting_accepts_text():
     assert (config.step_defaults, problems) == ({"max_attempts": 4, "wait_in_place": 7}, [])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("value", "check_id"),
     [

@@ -176,6 +176,7 @@ async def async_skips_with_wait_for(ctx):
     await async_skips(ctx, lambda number: asyncio.wait_for(aresize(number), 60))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "function",
     [

@@ -306,6 +306,7 @@ def test_refund_that_a_handler_spawns_is_not_cancelled(waits, is_child):
     assert sorted(done) == ["handwritten refund", "refund order"] + ["refund outer"] * is_child
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "script", [["label", "ship", "typo", "mail"], [["label", "ship", "typo", "mail"]]], ids=str
 )
@@ -409,6 +410,7 @@ def test_retry_resumes_the_children_that_were_cancelled_with_the_job(way, script
     assert (handle.refresh().state, done) == ("awaiting", ["ship"])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("continues", [False, True])
 def test_retry_resumes_jobs_below_finished_ones(continues):
     def main(ctx, is_first=True):

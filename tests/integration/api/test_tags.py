@@ -116,6 +116,7 @@ def check_family():
     assert found(document_id=7) == ["convert", "page", "$cleanup:convert"]
 
 
+@pytest.mark.release
 def test_related_jobs_inherit_a_tag_and_their_own_value_wins():
     start_family()
     check_family()

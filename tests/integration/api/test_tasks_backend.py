@@ -431,6 +431,7 @@ def test_missing_app_is_reported(
     assert caplog.text.count("not in INSTALLED_APPS") == (0 if silenced else 1)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("task_object", [tasks.echo, tasks.echo_async], ids=["sync", "async"])
 @pytest.mark.parametrize("value", [None, 1, "text", [1, {"a": None}]])
 def test_successful_result(task_object: Any, value: Any) -> None:

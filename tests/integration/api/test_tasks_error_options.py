@@ -60,6 +60,7 @@ def run(failing: Any, *paths: str) -> list[str]:
     return [job.state for job in jobs]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("options", "states"),
     [
@@ -124,6 +125,7 @@ def test_option_of_a_task_replaces_the_backends(define: Any) -> None:
     assert run(failing, NO_USER, "builtins.KeyError") == ["ready", "failed"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("path", ["shop.Missing", "KeyError", "", ".a.B", f"{NO_USER}x", "os.path.join"])
 def test_invalid_path_is_reported_by_the_workers_check_and_by_the_task(define: Any, path: str) -> None:
     failing = define({"give_up_on": [path]})  # The path is not imported yet.

@@ -124,6 +124,7 @@ def test_budget_that_stops_a_job_before_on_abort_is_reported():
     assert "Its budget stopped it after step 'b'" in reported()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("ending", [die, fail_once])
 @pytest.mark.parametrize(
     ("function", "undone", "is_reported"),
@@ -190,6 +191,7 @@ arent = define("arent", arequest, undo_unfinished=True, max_attempts=1)
 delegate = define("delegate", lambda item: step(max_attempts=2)(request)(item), undo_unfinished=True)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("replies", "undone"),
     [

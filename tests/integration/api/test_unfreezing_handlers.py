@@ -10,6 +10,7 @@ from tests.integration.api.recorded_accidents import paid
 clock, outage = programs.clock, accidents.outage
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("handler", "way_out"),
     [

@@ -26,6 +26,7 @@ def list_unread():
     return {problem.key: problem.text for problem in find_problems() if problem.key.startswith("unread")}
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("unique", [False, "payments"])
 def test_unread_message_is_reported_and_not_confirmed(clock, unique):
     handle = start(collect, unique=unique)

@@ -50,6 +50,7 @@ def enqueue(service, place, backoff=None, **options):
 PLACES = ["job", "step", "step with one attempt"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", PLACES)
 def test_repeated_zero_delays_back_off_from_a_second(clock, as_in_a_worker, place):
     service = Service(30, "0", 0, clock.now() - timedelta(seconds=1), "0", 7, 0, 0)
@@ -58,6 +59,7 @@ def test_repeated_zero_delays_back_off_from_a_second(clock, as_in_a_worker, plac
     assert (get_job(handle.id).state, service.list_gaps()) == ("succeeded", [30, 0, 1, 2, 4, 7, 0, 1])
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", PLACES)
 def test_drain_retries_every_zero_delay_at_once(clock, place):
     service = Service(*[0] * 5)
@@ -66,6 +68,7 @@ def test_drain_retries_every_zero_delay_at_once(clock, place):
     assert (get_job(handle.id).state, service.list_gaps()) == ("succeeded", [0] * 5)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", PLACES[1:])
 def test_repeated_zero_delay_pauses_the_steps_limit(clock, as_in_a_worker, place):
     service, other = Service(*[0] * 6), Service()
@@ -82,6 +85,7 @@ def test_repeated_zero_delay_pauses_the_steps_limit(clock, as_in_a_worker, place
     assert other.times[0] - service.times[5] >= timedelta(seconds=16)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("max_attempts", [None, 50])
 @pytest.mark.parametrize("rate", [None, "crm"])
 def test_finished_step_starts_the_count_again(clock, as_in_a_worker, max_attempts, rate):

@@ -93,6 +93,7 @@ def test_running_job_that_succeeds_before_it_is_replaced():
     assert (f"because job {handle.id} succeeded" in show(fork.id), list_actions(fork)) == (True, [])
 
 
+@pytest.mark.release
 def test_children_lead_to_the_parent_that_must_be_forked_and_then_to_its_fork():
     def main(ctx):
         ctx.spawn("order", order, {})

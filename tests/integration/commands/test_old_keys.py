@@ -64,6 +64,7 @@ def try_card():
         charge()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("main", "warns"),
     [
@@ -96,6 +97,7 @@ def test_age_is_that_of_the_first_attempt_not_of_the_job(clock):
     )
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("by_id", [True, False])
 @pytest.mark.parametrize("action", ["retry", "unfreeze"])
 def test_action_skips_a_job_with_an_old_call(clock, action, by_id):

@@ -40,6 +40,7 @@ def test_action_changes_only_the_matching_jobs() -> None:
     assert [client.get(job_id).state for job_id in (match, other)] == ["cancelled", "ready"]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "text", ["", " ", '""', "a\0", "\udcff", "n=1 " * 21, ",", "“”", pytest.param("a" * 2001, id="long")]
 )

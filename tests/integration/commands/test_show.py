@@ -96,6 +96,7 @@ def test_summary_names_the_exception_and_equal_errors_share_a_row():
     assert "(3 times) ConnectionError: refused" in sections
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("case", "options", "reason"),
     [

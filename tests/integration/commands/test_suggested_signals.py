@@ -44,6 +44,7 @@ def paste(line: str, shell: str) -> None:
     command(*map(os.fsdecode, printed.split(b"\0")[:-1]))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("shell", "names"),
     [("sh", NAMES), pytest.param("bash", [*NAMES, "end\n\n"], marks=pytest.mark.release)],

@@ -379,6 +379,7 @@ INVALID_ROWS: dict[str, tuple[str, Any]] = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
 @pytest.mark.parametrize("case", INVALID_ROWS)
 def test_invalid_row_is_rejected(

@@ -79,6 +79,7 @@ def test_callers_local_setting_is_kept(session: postgres.DjangoSession) -> None:
     assert read_setting() == "on"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_joined", [False, True])
 @pytest.mark.parametrize("divisor", [0, object()], ids=["server", "driver"])
 def test_failure_leaves_the_connection_as_it_was(
@@ -162,6 +163,7 @@ def interrupt_wait(monkeypatch: pytest.MonkeyPatch, number: int, kind: type[Base
     monkeypatch.setattr(raw, "wait", wait, raising=False)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("kind", [Timeout, TimeoutError])
 @pytest.mark.parametrize("is_together", [False, True])
 def test_interrupt_leaves_the_connection_usable(

@@ -55,6 +55,7 @@ def enqueue_workflow() -> None:
     flow.enqueue()
 
 
+@pytest.mark.first_case
 def test_enqueue_is_rejected_before_the_commit(set_budget: Configure, monkeypatch) -> None:
     monkeypatch.setattr("django_belay.db.outbox.client.RESPONSE_TIMEOUT_S", 30)
     set_budget(1000)
@@ -71,6 +72,7 @@ def test_enqueue_is_rejected_before_the_commit(set_budget: Configure, monkeypatc
     assert count_jobs() == 0
 
 
+@pytest.mark.first_case
 def test_jobs_accepted_in_a_transaction_are_written_over_budget(set_budget: Configure) -> None:
     set_budget(5000)
     with transaction.atomic():

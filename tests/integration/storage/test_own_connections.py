@@ -180,6 +180,7 @@ def test_listen_dsn_replaces_the_database(settings, postgres_server):
         assert show(connect(), "application_name") == "direct"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     "login",
     [

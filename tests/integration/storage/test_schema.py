@@ -109,6 +109,7 @@ def test_indexes_match_the_wire_contract(connection: Connection) -> None:
         assert ("UNIQUE" in definitions[name]) == unique
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_elixir_database_is_adopted_without_rewriting_rows(
     connection: Connection, session: PoolSession, params: dict[str, str], version: int
@@ -214,6 +215,7 @@ def migrate_into(params: dict[str, str], failures: list[Exception]) -> None:
         failures.append(error)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pooled"])
 @pytest.mark.parametrize("version", [0, 3], ids=["empty", "with rows"])
 def test_concurrent_migrations_succeed(

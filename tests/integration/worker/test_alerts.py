@@ -192,6 +192,7 @@ def test_old_failure_does_not_hide_final_failures_after_retries(cluster):
     assert cluster.run(150) == [f"Warning: 2 shop.payout jobs failed. {RETRYING}"]
 
 
+@pytest.mark.release
 def test_final_failures_among_retries_follow_the_delay(cluster):
     cluster.retry()
     cluster.run(90)
@@ -202,6 +203,7 @@ def test_final_failures_among_retries_follow_the_delay(cluster):
         assert cluster.run(is_gone_s) == []
 
 
+@pytest.mark.release
 def test_unsent_alert_about_final_failures_is_sent_after_a_delay(cluster, monkeypatch, caplog):
     cluster.retry()
     cluster.run(90)
@@ -213,6 +215,7 @@ def test_unsent_alert_about_final_failures_is_sent_after_a_delay(cluster, monkey
     assert len(cluster.run(150)) == 1
 
 
+@pytest.mark.release
 def test_each_group_of_frozen_jobs_is_announced_after_retries_were(cluster):
     cluster.retry()
     cluster.run(90)
@@ -231,6 +234,7 @@ def test_old_frozen_job_does_not_hide_the_next_of_its_group(cluster):
     assert "4 shop.payout jobs are frozen" in sent[-1].text
 
 
+@pytest.mark.release
 def test_old_divergence_does_not_hide_the_next(cluster):
     for job_id, gap, expected in [(1, 0, 1), (2, 50, 0), (3, 50, 0), (4, 70, 1)]:
         cluster.clock.advance(timedelta(minutes=gap))
@@ -251,6 +255,7 @@ OLD_ENTRY = {
 }
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("fails", ["before", "during", "after"])
 def test_upgrade_announces_only_failures_that_the_earlier_release_did_not_see(cluster, fails):
     cluster.retry()
@@ -330,6 +335,7 @@ def test_successor_knows_what_was_announced(cluster):
     assert cluster.run(90) == ["Resolved: 1 shop.payout job failed."]
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("hangs", [False, True])
 def test_unsent_alert_is_sent_later(cluster, monkeypatch, caplog, hangs):
     def refuse(alert):
@@ -386,6 +392,7 @@ def test_message_is_bounded_and_its_subject_is_one_line(cluster):
     assert alert.text.endswith("Down.\n\n980 more\n\nOverview: http://h/admin/belay/overview/")
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(
     ("value", "hosts", "ids"),
     [
@@ -423,6 +430,7 @@ def test_default_site_url_is_the_first_allowed_domain(settings, hosts, site_url)
     assert conf.get().alerts.site_url == site_url
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("language", ["en-us", "de-at", "pt-br"])
 @pytest.mark.parametrize("has_prefix", [True, False])
 def test_links_open_an_admin_under_i18n_patterns(settings, admin_client, language, has_prefix):

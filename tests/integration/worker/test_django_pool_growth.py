@@ -104,6 +104,7 @@ def test_pool_has_one_connection_until_jobs_need_more(plan):
     assert plan.pool.get_stats()["pool_size"] == 4
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize(("others", "allowed"), [(12, 3), (15, 2), (18, 1)])
 def test_job_waits_instead_of_growing_the_pool_on_a_full_server(plan, monkeypatch, others, allowed):
     monkeypatch.setattr("django_belay.db.job_connections.pool.IDLE_S", 600 if others < 17 else 0)
@@ -146,6 +147,7 @@ def test_thread_of_a_job_gets_a_connection(plan):
     assert plan.pool.get_stats()["pool_size"] == 3
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("holds_jobs", [True, False])
 @pytest.mark.parametrize(
     ("options", "others", "allowed"),

@@ -30,7 +30,7 @@ def test_each_isolated_job_runs_in_its_own_process(site: Site, start_worker: Sta
     assert [event.payload for event in handles[0].events()] == [{"from": results[0]["pid"]}]
 
 
-@pytest.mark.merge
+@pytest.mark.release
 def test_dead_process_consumes_an_attempt_and_stores_the_cause(start_worker: StartWorker) -> None:
     causes = {"kill": "killed by SIGKILL", "exit": "exited with code 3"}
     handles = {how: jobs.crashes_isolated.enqueue(name="d", how=how) for how in causes}

@@ -96,6 +96,7 @@ def test_thread_gets_a_connection_after_the_settings_were_overridden(
         assert thread.submit(lambda: connection.vendor).result() == "postgresql"
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("place", ["local", "attribute", "dictionary", "weak dictionary"])
 def test_async_job_does_not_see_the_thread_state_of_earlier_jobs(
     job_connections: JobConnections, place: str

@@ -64,6 +64,7 @@ def connect_as_job(*, is_job_thread=True):
     return connection.connection
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_job_thread", [True, False])
 @pytest.mark.parametrize(
     ("options", "expected"),

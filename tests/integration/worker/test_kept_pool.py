@@ -19,6 +19,7 @@ def pool(transactional_db, monkeypatch):
     connection.close_pool()
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("is_open", [False, True])
 @pytest.mark.parametrize(
     ("preparations", "min_size"),

@@ -57,6 +57,7 @@ def terminate(pid):
     assert query("SELECT pg_terminate_backend(%s, 20000)", pid)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("function", [query, transaction.atomic(query)], ids=["autocommit", "atomic"])
 def test_next_job_gets_a_new_connection(function):
     pid = call(start_job(), function)

@@ -22,7 +22,7 @@ def waits_in_place(handle):
     return storage_for_client().storage.find_signal([f"job:{handle.id}"], IN_PLACE)
 
 
-@pytest.mark.merge
+@pytest.mark.release
 def test_option_waits_in_place_except_in_a_transaction_or_for_an_approval(start_worker):
     Group.objects.create(name="waiting")
     start_worker()

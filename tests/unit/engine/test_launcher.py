@@ -24,6 +24,7 @@ sys.exit(3 if channel.receive() == [{{"t": "ready"}}] and process.wait() == 0 el
 """
 
 
+@pytest.mark.first_case
 @pytest.mark.merge
 @pytest.mark.parametrize("closed", ["", "<&-", "<&- >&-", "<&- >&- 2>&-", "2>&-"])
 def test_channel_works_with_closed_standard_streams(closed: str) -> None:

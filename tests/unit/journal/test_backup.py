@@ -163,6 +163,7 @@ def test_copy_rejects_locked_store_exceeded_limits_and_missing_catalog(root: str
     )
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("moment", range(0, 30, 2))
 def test_live_backup_survives_a_compaction(root: str, base: str, monkeypatch, moment: int) -> None:
     """The compaction runs just after the backup opens or creates its nth file."""

@@ -32,6 +32,7 @@ def open_store(path: str, **changes: Any) -> Journal:
     return open_journal(path, JournalOptions(**{**options, **changes}))
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("offline", [True, False])
 @pytest.mark.parametrize("writer", ["inline", "subprocess"])
 def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: str) -> None:
@@ -53,7 +54,7 @@ def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: s
     assert len(os.listdir(f"{root}/epochs")) == 1
 
 
-@pytest.mark.merge
+@pytest.mark.release
 def test_appends_during_compaction_are_preserved(root: str) -> None:
     history = History(seed=11)
     with open_store(root) as journal:

@@ -145,6 +145,7 @@ class Simulation:
             assert (fields["revision"], fields["next_at"]) == (schedule.revision, schedule.next_at)
 
 
+@pytest.mark.first_case
 @pytest.mark.parametrize("seed", [int(item) for item in os.environ.get("BELAY_MODEL_SEEDS", "1 2 3").split()])
 def test_store_matches_model(seed: int, tmp_path: Path) -> None:
     simulation = Simulation(Path(os.path.realpath(tmp_path)), seed)
