@@ -150,7 +150,6 @@ def get_page(user, path, model="job"):
     return response.content.decode()
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("way", WAYS)
 def test_nothing_is_stored_or_logged_in_plain_text(way, caplog):
     handle = run.enqueue(way, IBAN)

@@ -39,7 +39,8 @@ def enabled_tests(path):
         for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body
         if isinstance(node, ast.FunctionDef)
         and not any(
-            re.match(r"pytest\.mark\.(release|skip|xfail)", ast.unparse(mark)) for mark in node.decorator_list
+            re.match(r"pytest\.mark\.(release|first_case|skip|xfail)", ast.unparse(mark))
+            for mark in node.decorator_list
         )
     }
 

@@ -379,7 +379,6 @@ def change_watermark(path: Path, assignment: str) -> None:
         connection.commit()
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize(
     "damage",
     [

@@ -189,7 +189,6 @@ def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
     assert ids(first + second) == [*noisy[:2], *others[:3], *noisy[2:4], *others[3:6]]
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("limits", [None, Limits(rate=Rate(allowed=10**6, period_s=60))])
 def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
     worker, stale_statistics, old_transaction, connection, clock, monkeypatch, limits

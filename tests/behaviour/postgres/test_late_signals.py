@@ -95,7 +95,6 @@ WAITS = {
 }
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize(("link", "is_parked"), [(0, True), (0, False), (1, True)])
 def test_signal_from_another_sdk_reaches_the_last_link(driver, connection, wait, link, is_parked):

@@ -122,7 +122,6 @@ def test_resettle_parents_locks_parent_scope(
     assert get_states(store, [parent.id]) == ["ready"]
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("lock", ["belay_wf:w", "belay_sig:job:{parent}", "belay_sig:job:777"])
 @pytest.mark.parametrize("operation", ["ack", "retried", "cancel", "tree", "reclaim"])
 def test_finishing_member_locks_workflow_and_affected_parents(

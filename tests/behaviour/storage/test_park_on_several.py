@@ -186,7 +186,6 @@ def test_signal_in_scope_of_subscriptions_is_harmless(store: Storage, clock: Sim
     assert store.put_signal("orders", "shipped", 1, now=clock.now()) == [job.id]
 
 
-@pytest.mark.first_case
 @pytest.mark.merge
 @pytest.mark.usefixtures("one_owner")
 def test_job_waits_in_more_scopes_than_server_can_lock(store: Storage, clock: SimClock, job: Job) -> None:

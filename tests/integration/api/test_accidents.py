@@ -234,7 +234,6 @@ def test_job_without_freeze_on_error_is_undone():
     assert (run(freeze_on_error=False).state, done) == REFUNDED
 
 
-@pytest.mark.release
 def test_each_unfreeze_gives_the_attempts_of_a_new_job():
     handle = run()
     assert failures["ship"] == 5  # The step's three attempts, and one call in each later attempt of the job.
@@ -312,7 +311,6 @@ def test_drain_raises_the_error_only_if_asked():
     assert handle.refresh().state == "paused"
 
 
-@pytest.mark.release
 def test_crash_on_the_last_attempt_freezes_the_job(clock):
     handle = run(crashes)
     let_leases_expire(clock)

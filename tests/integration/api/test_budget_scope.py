@@ -84,7 +84,6 @@ def test_first_budget_of_a_fork_covers_its_children():
     assert done.count("$1") == 3
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("undo", [refund, refund_in_a_job])
 @pytest.mark.parametrize("is_child", [False, True])
 def test_exceeded_budget_does_not_block_a_free_undo(undo, is_child):

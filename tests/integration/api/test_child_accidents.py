@@ -139,7 +139,6 @@ def through_levels(leaf):
     return calls(define(lambda ctx: ctx.map_children("all", middle, [{}]), "programs.upper"))
 
 
-@pytest.mark.release
 def test_unfreeze_reaches_through_several_levels():
     handle = run(through_levels(define()))
     assert (handle.state, unfreeze(handle), failures["ship"]) == ("paused", "paused", 8)

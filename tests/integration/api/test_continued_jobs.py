@@ -232,7 +232,6 @@ def test_first_id_works_after_an_earlier_version_pruned_its_row(clock):
     assert client.cancel(first_id, tree=True).state == "cancelled"
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("count", [1, FEW_CHILDREN + 1])
 def test_parent_gets_one_outcome_per_child(clock, count):
     def parent(ctx):

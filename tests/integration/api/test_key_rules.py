@@ -143,7 +143,6 @@ def has_caller(way):
     return not any(way is other for name, other in WAYS.items() if name.startswith(names))
 
 
-@pytest.mark.first_case
 @over_ways(lambda way: honours(way, "unique"))
 def test_duplicate_of_another_kind_raises_or_is_stored_as_failed(way, clock):
     for number, scope in enumerate(list_scopes(way)):

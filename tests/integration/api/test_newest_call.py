@@ -370,7 +370,6 @@ def test_the_last_commit_wins(order, in_thread, monkeypatch, is_lost, isolation)
     assert money() == ["charge 1"]
 
 
-@pytest.mark.first_case
 @committed
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_a_plain_call_follows_a_running_job_that_is_cancelled(order, in_thread, is_atomic):

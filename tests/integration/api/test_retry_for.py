@@ -113,7 +113,6 @@ def test_options_are_checked():
         deploy(lambda: None, retry_for=0)
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("form", ["sync", "async", "chunk", "timeout", "encrypted"])
 def test_job_is_retried_for_the_period_and_then_fails(service, form, settings):
     async def amain():

@@ -410,7 +410,6 @@ def test_retry_resumes_the_children_that_were_cancelled_with_the_job(way, script
     assert (handle.refresh().state, done) == ("awaiting", ["ship"])
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("continues", [False, True])
 def test_retry_resumes_jobs_below_finished_ones(continues):
     def main(ctx, is_first=True):

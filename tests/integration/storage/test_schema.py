@@ -109,7 +109,6 @@ def test_indexes_match_the_wire_contract(connection: Connection) -> None:
         assert ("UNIQUE" in definitions[name]) == unique
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_elixir_database_is_adopted_without_rewriting_rows(
     connection: Connection, session: PoolSession, params: dict[str, str], version: int

@@ -44,7 +44,6 @@ def test_client_rejects_unsupported_version(
     assert not Job.objects.exists()
 
 
-@pytest.mark.first_case
 def test_worker_rejects_unsupported_version(
     start_worker: StartWorker, version_change: int, major_change: int, message: str
 ) -> None:

@@ -94,7 +94,7 @@ def test_crashed_process_consumes_an_attempt_and_is_replaced(site: Site, start_w
     assert "It will run again after its backoff." in worker.log
 
 
-@pytest.mark.release
+@pytest.mark.merge
 def test_job_that_holds_the_gil_keeps_its_lease(site: Site, start_worker: StartWorker) -> None:
     """The supervisor renews leases, so job code cannot block renewal."""
     job = jobs.holds_gil.enqueue(seconds=7)

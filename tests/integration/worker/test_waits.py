@@ -31,7 +31,6 @@ def kill_workers_in_turn(start_worker: StartWorker, progress: Callable[[], int],
     wait_for_progress(total)
 
 
-@pytest.mark.release
 def test_child_jobs_are_spawned_once_despite_killed_workers(site: Site, start_worker: StartWorker) -> None:
     parents = [jobs.fans_out.enqueue(name="f", count=25) for _ in range(20)]
     kill_workers_in_turn(start_worker, lambda: len(site.lines("f.children")), total=20 * 50)
@@ -46,7 +45,6 @@ def test_child_jobs_are_spawned_once_despite_killed_workers(site: Site, start_wo
         assert sorted([*spawned["$spawn:first"], *spawned["$spawn:second"]]) == list(ids)
 
 
-@pytest.mark.release
 def test_signals_are_delivered_despite_killed_workers(start_worker: StartWorker) -> None:
     rounds = 5
     handles = [jobs.waits_for_signals.enqueue(name="c", rounds=rounds) for _ in range(20)]

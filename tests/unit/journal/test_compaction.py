@@ -32,7 +32,6 @@ def open_store(path: str, **changes: Any) -> Journal:
     return open_journal(path, JournalOptions(**{**options, **changes}))
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("offline", [True, False])
 @pytest.mark.parametrize("writer", ["inline", "subprocess"])
 def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: str) -> None:
