@@ -16,7 +16,7 @@ jobs:
     container:
       image: node:26-bookworm
       options: --init --shm-size=1g
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
         with:
