@@ -16,6 +16,7 @@ from django_belay.contract.outcome import WITH_PARENT
 from django_belay.contract.state import State, is_terminal
 from django_belay.records.cleanup import CLEANUP_STARTS
 from django_belay.records.compensations import (
+    DECLARED,
     find_undone_step,
     get_step_name,
     list_compensations,
@@ -23,7 +24,7 @@ from django_belay.records.compensations import (
     list_work_to_undo,
 )
 from django_belay.records.reports import Report
-from django_belay.records.reserved import CALLED, CHILDREN_WAIT, SHARING, SPAWN, SPAWN_INPUT
+from django_belay.records.reserved import CALLED, CHILDREN_WAIT, ERASED_STEP, SHARING, SPAWN, SPAWN_INPUT
 from django_belay.records.shared_compensations import find_holders
 from django_belay.records.step_history import read_header, read_value
 
@@ -154,7 +155,7 @@ class ChildWork:
             self.unfinished[job.id] = job.kind
         elif not is_covered and (names := _list_staying(job, steps)):
             self.staying[job.id] = job.kind
-            self.undos.update(map(get_step_name, names))
+            self.undos.update(names)
 
     def describe(self) -> list[Report]:
         return [Report(is_warning=True, text=text) for text in self._describe()]
@@ -185,10 +186,13 @@ class ChildWork:
 
 
 def _list_staying(job: Job, steps: Sequence[Step]) -> list[str]:
-    """Return the declarations of a finished job that will not run. An aborted job runs all that no fork holds."""
-    if job.state == "succeeded":
-        return [step.name for step in list_work_to_undo(steps)]
-    return list(find_holders(job.id, steps))
+    """Return the names of a finished job's undos that will not run. An aborted job runs all that no fork holds."""
+    if job.state != "succeeded":
+        return list(map(get_step_name, find_holders(job.id, steps)))
+    names = {step.name for step in steps}
+    if DECLARED in names and any(name.startswith(ERASED_STEP) for name in names):
+        return ["(erased)"]
+    return [get_step_name(step.name) for step in list_work_to_undo(steps)]
 
 
 def _name_jobs(kinds: dict[int, str]) -> str:

@@ -25,6 +25,8 @@ from django_belay.records.reserved import (
 ERASED: Final = {ERASED_MARKER: True}
 #: The placeholder encoded for step values and job results.
 ERASED_TEXT: Final = json_text(ERASED)
+#: The start of the new name of a step or a spawn.
+ERASED_NAME: Final = "(erased "
 #: The keys of ``meta`` that an erased job keeps. None of them has application data.
 KEPT_META: Final = (FIRST_KEY, PREVIOUS_KEY, RETENTION_KEY, SCHEMA_KEY, ALL_SCHEMAS_KEY, TAGS_KEY)
 #: The prefixes of the records that keep their names, because sweeps, cleanup jobs and forks look for them or
@@ -35,7 +37,7 @@ KEPT_STEPS: Final = (
     CHILD,
     *(CLEANUP + stage for stage in ("needed", "started", "handled:", "compensating", "replaced", "undone")),
     *(SHARING + stage for stage in ("fork:", "job:", "released:", "owner:")),
-    *(ERASED_STEP, SPAWN + "(erased ", "(erased "),
+    *(ERASED_STEP, SPAWN + ERASED_NAME, ERASED_NAME),
 )
 
 
@@ -44,8 +46,8 @@ def erase_step_name(name: str, number: int) -> str:
     if name.startswith(KEPT_STEPS):
         return name
     if name.startswith(SPAWN):
-        return f"{SPAWN}(erased {number})"
-    return f"{ERASED_STEP}{number}" if is_reserved(name) else f"(erased {number})"
+        return f"{SPAWN}{ERASED_NAME}{number})"
+    return f"{ERASED_STEP}{number}" if is_reserved(name) else f"{ERASED_NAME}{number})"
 
 
 def erase_spawn_key(parent_id: int, child_id: int) -> str:

@@ -18,6 +18,7 @@ from django_belay.records.child_work import (
     list_awaited_spawns,
     list_spawns,
 )
+from django_belay.records.erasure import ERASED_NAME
 from django_belay.records.messages import get_first_id, has_continued
 from django_belay.records.replacement import FORKED, find_original_id
 from django_belay.storage import base
@@ -145,10 +146,11 @@ def _iter_children(
     """Yield the ID of each child job of these spawns, and whether it is covered."""
     yield from ((job_id, spawn.is_covered) for spawn in spawns for job_id in spawn.ids or ())
     unrecorded = {spawn_key_prefix(parent_id, one.name): one.is_covered for one in spawns if one.ids is None}
+    is_erased = any(spawn.name.startswith(ERASED_NAME) for spawn in spawns)
     for child in storage.children(parent_id) if unrecorded else ():
         prefix = (child.unique_key or "").rpartition(":")[0]
-        if prefix in unrecorded:
-            yield child.id, unrecorded[prefix]
+        if is_erased or prefix in unrecorded:
+            yield child.id, unrecorded.get(prefix, False)
 
 
 def _iter_later_links(storage: base.Storage, parent_id: int, first_ids: Container[int]) -> Iterator[Job]:

@@ -277,10 +277,14 @@ def test_failed_search_does_not_hold_back_the_compensations(monkeypatch):
     assert "could not be read" in reported()
 
 
-def test_erased_child_is_reported():
-    handle = sell(lambda ctx: call(ctx, ["print", ["plain"]]))
+@pytest.mark.parametrize(
+    ("script", "reports"),
+    [(["print", ["plain"]], {STAYS}), (["plain", ["print"]], {STAYS}), ([["plain"]], set())],
+)
+def test_erased_child_is_reported(script, reports):
+    handle = sell(lambda ctx: call(ctx, script))
     get_child(handle).erase_payload()
-    assert (cancel(handle), done) == ({STAYS}, ["plain", "refund"])
+    assert (cancel(handle), done) == (reports, ["plain", "refund"])
 
 
 def test_children_that_a_fork_keeps_are_reported_with_the_fork():
