@@ -207,15 +207,16 @@ def test_unread_messages_are_bounded(admin_client, monkeypatch):
     ],
 )  # fmt: skip
 def test_status_names_the_limit_that_holds_a_job_back(viewer, belay_clock, options, expected, is_per_key):
-    limits = queues.put("default", **options).effective.limits
-    jobs.echo.enqueue(1)
-    assert "Waiting for a worker" in read(viewer, jobs.echo.using(priority=1).enqueue(1).id)
+    # Other modules define chunk jobs for the default queue, and a slot holds a whole chunk.
+    limits, echo = queues.put("limited", **options).effective.limits, jobs.echo.using(queue="limited")
+    echo.enqueue(1)
+    assert "Waiting for a worker" in read(viewer, echo.using(priority=1).enqueue(1).id)
     now = belay_clock.now()
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=now + timedelta(seconds=30))
     assert claim_under_limits(
-        storage(), round_, demand=Demand(queue="default", take=1), limits=limits, local_limit=1, now=now
+        storage(), round_, demand=Demand(queue="limited", take=1), limits=limits, local_limit=1, now=now
     )
-    same, other = (read(viewer, jobs.echo.enqueue(value).id) for value in (1, 2))
+    same, other = (read(viewer, echo.enqueue(value).id) for value in (1, 2))
     assert expected in same
     assert "Waiting for a worker" not in same
     assert ("Waiting for a worker" in other) == is_per_key
