@@ -251,8 +251,11 @@ class Registry:
         module = definition.function.__module__
         return module not in self._broken_modules or module in sys.modules  # A later import may succeed.
 
-    def find(self, kind: str) -> JobDefinition | None:
-        """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's."""
+    def find(self, kind: str, *, with_broken: bool = False) -> JobDefinition | None:
+        """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's.
+
+        The jobs of a module that failed to import can't run, but ``with_broken`` finds them to mask their arguments.
+        """
         if kind not in self._by_kind:
             kind = kind.removeprefix(CLEANUP)
         if kind not in self._by_kind:
@@ -260,7 +263,7 @@ class Registry:
             if self.adopt_task is not None and kind not in self._by_kind:
                 self.adopt_task(kind)
         definition = self._by_kind.get(kind)
-        return definition if definition and self._is_usable(definition) else None
+        return definition if definition and (with_broken or self._is_usable(definition)) else None
 
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
@@ -276,15 +279,19 @@ class Registry:
         kinds = {name: one.options.retention for name, one in self._by_kind.copy().items()}
         return replace(policy, kinds={name: periods for name, periods in kinds.items() if periods})
 
-    def __iter__(self) -> Iterator[JobDefinition]:
+    def list_with_broken(self) -> list[JobDefinition]:
         self.load()
-        return filter(self._is_usable, dict.fromkeys(self._by_kind.values()))
+        return list(dict.fromkeys(self._by_kind.values()))
+
+    def __iter__(self) -> Iterator[JobDefinition]:
+        return filter(self._is_usable, self.list_with_broken())
 
     def __contains__(self, kind: object) -> bool:
         return isinstance(kind, str) and self.find(kind) is not None
 
     def _unknown_kind_message(self, kind: str) -> str:
-        if matches := difflib.get_close_matches(kind, self._by_kind.keys() - {kind}, n=3):
+        usable = [name for name, one in self._by_kind.copy().items() if self._is_usable(one)]
+        if matches := difflib.get_close_matches(kind, usable, n=3):
             return f"Unknown job kind {kind!r}. Did you mean {' or '.join(map(repr, matches))}?"
         return f"Unknown job kind {kind!r}. Define it with @job in an installed app's jobs or tasks module."
 

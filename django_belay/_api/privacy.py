@@ -52,7 +52,7 @@ def is_sensitive_in_step(kind: str, function: Callable[..., Any], name: str) -> 
 
 
 def has_sensitive_argument(kind: str) -> bool:
-    definition = registry.find(kind)
+    definition = registry.find(kind, with_broken=True)
     if definition is None or not has_marks(_get_function(definition)):
         return False
     parameters = definition.codec.call_signature.parameters.values()
@@ -75,7 +75,7 @@ def list_shown_paths(definition: JobDefinition) -> Iterator[tuple[str, ...]]:
 
 def mask_input(kind: str, input: JSON) -> JSON:
     """Return a job's input with ``MASK`` in place of each sensitive argument."""
-    definition = registry.find(kind)
+    definition = registry.find(kind, with_broken=True)
     if definition is None or not isinstance(input, dict) or is_encrypted(input) or input == ERASED:
         return input
     masked = _mask_named(definition, input)

@@ -27,7 +27,7 @@ class HiddenArguments:
             for kind in stored_kinds or all_jobs.values_list("kind", flat=True).distinct():
                 registry.find(kind)
         self._kinds = defaultdict[tuple[tuple[str, ...], ...], list[str]](list)
-        for definition in registry:
+        for definition in registry.list_with_broken():
             if has_sensitive_argument(definition.kind):
                 names = (definition.kind, *definition.aliases)
                 self._kinds[tuple(list_shown_paths(definition))] += [

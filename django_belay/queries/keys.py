@@ -83,7 +83,7 @@ def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now
 def mask_key(jobs: QuerySet[Any], queue: str, partition: Partition, key: str) -> str:
     """Return a key of a queue's waiting jobs in the form in which it may be shown."""
     is_secret = is_secret_name(partition.key)
-    hiding = (one for one in registry if _is_secret(partition, {one.kind}))
+    hiding = (one for one in registry.list_with_broken() if _is_secret(partition, {one.kind}))
     if not is_secret and (kinds := [kind for one in hiding for kind in (one.kind, *one.aliases)]):
         is_secret = jobs.filter(queue=queue, state__in=("ready", "awaiting"), kind__in=kinds).exists()
     return format_key(key, is_secret)
@@ -97,7 +97,8 @@ def _classify(state: str, is_due: bool | None) -> str:
 
 
 def _is_secret(partition: Partition, kinds: set[str]) -> bool:
-    definitions = filter(None, map(registry.find, kinds)) if partition.column == "input" else ()
+    found = (registry.find(kind, with_broken=True) for kind in kinds)
+    definitions = filter(None, found) if partition.column == "input" else ()
     return is_secret_name(partition.key) or any(
         is_sensitive_argument(one, partition.key) for one in definitions
     )

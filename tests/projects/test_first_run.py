@@ -228,6 +228,29 @@ def test_jobs_of_a_partly_imported_module_wait_for_a_worker_that_can_import_it(s
     assert [(job["state"], job["errors"]) for job in stock.jobs()] == [("ready", [])]
 
 
+def test_partly_imported_job_hides_its_sensitive_arguments(stock):
+    tasks = """
+        import os
+        from django.views.decorators.debug import sensitive_variables
+        from django_belay import job
+
+        @job
+        @sensitive_variables("card")
+        def pay(card: str, note: str): ...
+
+        KEY = os.environ["KEY"]
+    """
+    stock.write("shop/tasks.py", tasks)
+    stock.environment["KEY"] = "key"
+    enqueue = "from shop.tasks import pay; print(pay.enqueue('SECRET', 'visible').id)"
+    job_id = stock.manage("shell", "-v0", "-c", enqueue).stdout.strip()
+    del stock.environment["KEY"]
+    shown = stock.manage("belay_jobs", "show", job_id).stdout
+    assert ("visible" in shown, "SECRET" in shown) == (True, False)
+    found = [stock.manage("belay_jobs", "list", f"--search={text}").stdout for text in ("visible", "SECRET")]
+    assert ["shop.pay" in one for one in found] == [True, False]
+
+
 def test_partly_imported_jobs_wait_although_the_urlconf_imports_them_again(stock):
     code = "from django_belay import job\n@job\ndef {}(): return KEY\n{}\nKEY = os.environ['KEY']\n"
     stock.write("shop/tasks.py", code.format("early", "import os"))
