@@ -19,7 +19,7 @@ from typing import Final, Literal, NamedTuple
 from django_belay.contract import envelope
 from django_belay.contract.doom import DOOMED
 from django_belay.contract.encryption import ENCRYPTED_MARKER
-from django_belay.contract.error_entry import STEPS_KEY, get_automatic_reason
+from django_belay.contract.error_entry import get_automatic_reason
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
@@ -30,20 +30,23 @@ from django_belay.records.erasure import ERASED_TEXT
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import (
     AGAIN,
+    CALLED,
     CHILD,
     CHILD_FAILURES,
     ERASED_MARKER,
     FAILED,
+    HEADER_MARKER,
     LOG_SIGNAL,
     RETRY,
     SPAWN,
+    SPAWN_INPUT,
     STEP_ERRORS,
 )
 from django_belay.records.step_history import unwrap, without_try
 
 SIGNALS: Final = (LOG_SIGNAL, STEP_ERRORS)
 #: The steps that have an exception, and those that have the outcomes of child jobs.
-EXCEPTIONS: Final = (AGAIN, ERROR, FAILED, RETRY)
+_EXCEPTIONS: Final = (AGAIN, ERROR, FAILED, RETRY)
 OUTCOMES: Final = (CHILD, CHILD_FAILURES)
 
 _JOB_ERRORS: Final = (JobFailed.__name__, JobCancelled.__name__, BudgetExceeded.__name__)
@@ -65,8 +68,8 @@ class Data(NamedTuple):
     name: str = ""
 
 
-#: Returns a job's ``SIGNALS``, its ``EXCEPTIONS``, and those of its ``OUTCOMES`` that contain one of the strings.
-Reader = Callable[[int, Sequence[str]], Iterable[Data]]
+#: Given a job, prefixes and clues, returns its ``SIGNALS``, its steps with a prefix, and its ``OUTCOMES`` with a clue.
+Reader = Callable[[int, tuple[str, ...], Sequence[str]], Iterable[Data]]
 
 
 def may_have_failed(child: Job, parent: Job, steps: Iterable[tuple[str, bytes | None]]) -> bool:
@@ -91,16 +94,21 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
     child, own_ids = links[-1], {link.id for link in links}
     # An ancestor that is itself a child may have passed the error on to its own parent.
     ids = own_ids.union(*({job.id, get_first_id(job)} for job in ancestors if job.parent_id))
-    stored = {job.id: list(read(job.id, list(map(_get_clue, ids)))) for job in ancestors}
+    keys = (job.unique_key or "" for job in (*links, *ancestors))
+    spawns = [key.split(":", 2)[-1].rpartition(":")[0] for key in keys if key.startswith(SPAWN)]
+    headers = [prefix + spawn for spawn in spawns for prefix in (CALLED, SPAWN_INPUT)]
+    clues = list(map(_get_clue, ids))
+    stored = {job.id: list(read(job.id, (*_EXCEPTIONS, *headers), clues)) for job in ancestors}
     has_failed = any(
         may_have_failed(child, job, ((data.name, data.value) for data in stored[job.id]))
         for job in ancestors
         if job.id == child.parent_id or child.state != "succeeded"
     )
     is_replayed = not all(is_terminal(job.state) for job in ancestors)
-    keys = (job.unique_key or "" for job in (*links, *ancestors))
-    spawns = [key.split(":", 2)[-1] for key in keys if key.startswith(SPAWN)]
+    # The spawns of the first three releases have no header, but their names begin with those of their @step calls.
+    paths = {spawn[:index] for spawn in spawns for index, character in enumerate(spawn) if character == "/"}
     for job in ancestors:
+        spawning = paths.union(*(_list_parents(data) for data in stored[job.id] if data.name in headers))
         for data in (Data("errors", "", job.errors), *stored[job.id]):
             value = data.value
             if data.place != "step" and has_failed:
@@ -109,30 +117,31 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
                 record = old = envelope.decode_or_opaque(value)
                 if data.name == f"{CHILD}{links[0].id}" and is_terminal(job.state) and record.get("result"):
                     record = {**record, "result": base64.b64encode(ERASED_TEXT.encode()).decode()}
-                if has_failed and not (is_replayed or _is_own_data(data.name, record, spawns, ids)):
+                if has_failed and not (is_replayed or _is_own_data(data.name, record, spawning, ids)):
                     record = _erase_record(record, ids)
                 value = value if record == old else envelope.encode(record)
             if value != data.value:
                 yield job.id, data._replace(value=value)
 
 
-def _is_own_data(name: str, record: JSON, spawns: Sequence[str], ids: Container[int]) -> bool:
-    """Return whether a record is the outcome of a step that is unrelated to these spawns and jobs."""
+def _list_parents(data: Data) -> list[str]:
+    """Return the steps that a spawn was made in."""
+    record = envelope.decode_or_opaque(data.value)
+    parents = record.get(HEADER_MARKER, {}).get("in", ()) if isinstance(record, dict) else ()
+    return list(map(without_try, parents))
+
+
+def _is_own_data(name: str, record: JSON, spawning: Container[str], ids: Container[int]) -> bool:
+    """Return whether a record is the outcome of a step that neither spawned one of the jobs nor raised its error."""
     name = name.split(":", 2)[2] if name.startswith(AGAIN) else name
     if not name.startswith(FAILED):
         return not is_reserved(name)
-    paths = [without_try(name.removeprefix(FAILED))]
     match unwrap(record):
         case {"error": {"type": ChildrenFailed.__name__}}:
             return False
-        case {"error": {"type": type_name, **fields}} if ENCRYPTED_MARKER in fields:
-            if type_name in _JOB_ERRORS:  # Its job is unknown.
-                return False
-        case {"error": {"attributes": attributes}} if STEPS_KEY in attributes:
-            # The name of a nested ctx.step() doesn't begin with that of the outer step.
-            paths += [json.loads(item[1]) for item in attributes[STEPS_KEY][1] if item]
-    has_spawned = any(spawn.startswith(f"{path}/") for spawn in spawns for path in paths)
-    return not (has_spawned or _holds_job_error(record, ids))
+        case {"error": {"type": type_name, **rest}} if type_name in _JOB_ERRORS and ENCRYPTED_MARKER in rest:
+            return False  # Its job is unknown.
+    return not (without_try(name.removeprefix(FAILED)) in spawning or _holds_job_error(record, ids))
 
 
 def _holds_job_error(value: JSON, ids: Container[int]) -> bool:
@@ -177,7 +186,7 @@ def _erase_record(value: JSON, ids: Container[int]) -> JSON:
 def _erase_exception(data: dict[str, JSON]) -> JSON:
     """Keep an exception's classes and the shape of its attributes, so that a retry can still handle it.
 
-    ``stored_exceptions.py`` has the format. An encrypted one keeps only its name.
+    ``stored_exceptions.py`` has the format. An encrypted one keeps only its name and its classes, if it has them.
     """
     attributes = data.get("attributes", {})
     return {key: value for key, value in data.items() if key != ENCRYPTED_MARKER} | {

@@ -70,7 +70,7 @@ def protect_exception(data: dict[str, JSON], keys: Sequence[Key], *, is_secret: 
     text = dumps(data)
     if not is_secret and rb"\"%s\"" % ENCRYPTED_MARKER.encode() not in text:
         return data
-    return {"type": data["type"], "message": PLACEHOLDER, **encrypt(text, keys)}
+    return {"type": data["type"], "message": PLACEHOLDER, "classes": data["classes"], **encrypt(text, keys)}
 
 
 def read_exception(stored: dict[str, JSON], keys: Sequence[Key]) -> dict[str, JSON]:

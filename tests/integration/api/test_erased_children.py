@@ -81,6 +81,19 @@ def calls_in_nested_named_steps(ctx, name):
     do("rest")
 
 
+def rewords_outside_a_nested_named_step(ctx, name):
+    def outer():
+        try:
+            ctx.step("inner", lambda: ctx.call(greet, name))
+        except JobError as error:
+            message = get_message(error)
+        raise RuntimeError(message)
+
+    with suppress(RuntimeError):
+        ctx.step("outer", outer)
+    do("rest")
+
+
 def calls_in_a_step_with_a_long_name(ctx, name):
     with suppress(JobFailed):
         ctx.step("x" * 250, lambda: ctx.call(middle, name))
@@ -156,6 +169,7 @@ def get_child(name):
         calls_in_a_named_step,
         waits_in_a_step,
         calls_in_nested_named_steps,
+        rewords_outside_a_nested_named_step,
         calls_in_a_step_with_a_long_name,
         collects_in_a_step,
         has_a_grandchild,
@@ -309,3 +323,33 @@ def test_retried_parent_replays_the_exceptions_of_its_other_steps(function):
     assert "Ada B" not in read_all(parent.id)
     parent.retry()
     assert (finish(parent), done[-2:]) == ("succeeded", [("expired card", "expired card"), "rest"])
+
+
+@pytest.mark.first_case
+@pytest.mark.parametrize("call", [lambda ctx: ctx.step("pay", declines, ctx), step(declines, max_attempts=1)])
+def test_retried_step_replays_the_exception_of_a_step_beside_the_child(call):
+    def checkout(ctx):
+        try:
+            call(ctx)
+        except Declined as error:
+            code = error.code
+        describe_failure(ctx, "Ada B")
+        do_in_retry("rest")
+        return code
+
+    parent = start(step(checkout, max_attempts=1), max_attempts=1)
+    get_child("Ada B").erase_payload()
+    parent.retry()
+    assert (finish(parent), parent.result()) == ("succeeded", "expired card")
+
+
+def test_retried_encrypted_parent_catches_its_erased_exceptions():
+    def main(ctx):
+        with suppress(JobFailed):
+            step(lambda: ctx.call(greet, "Ada B"), max_attempts=1)()
+        do_in_retry("rest")
+
+    parent = start(main, encrypted=True, max_attempts=1)
+    client.list_jobs(kind="erased.greet")[0].erase_payload()
+    parent.retry()
+    assert finish(parent) == "succeeded"
