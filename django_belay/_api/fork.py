@@ -20,7 +20,7 @@ from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.durable.history.child_outcomes import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records import replacement
-from django_belay.records.child_work import list_spawns
+from django_belay.records.child_work import has_erased_undos, list_spawns
 from django_belay.records.deadlines import get_deadline, get_duration, with_deadline
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.records.final_work import advise_fork, list_repeated, list_withdrawn, name_work
@@ -123,10 +123,9 @@ def describe_final_work(job_id: int, kept: Iterable[str]) -> str:
     """Say why a fork that keeps these records needs ``confirm``, or return an empty string if it does not."""
     steps, kept = control.get_steps(job_id), set(kept)
     spawns = [spawn for spawn in list_spawns(steps) if spawn_step(spawn.name) not in kept]
+    histories = iter_histories(storage_for_client().storage, job_id, spawns)
     in_descendants = (
-        f"{name_work(declaration)} in job {pk}"
-        for pk, history in iter_histories(storage_for_client().storage, job_id, spawns)
-        for declaration in list_withdrawn(history)
+        f"{work} in job {pk}" for pk, history in histories for work in _name_final_work(history)
     )
     work = list(islice(chain(map(name_work, list_repeated(steps, kept)), in_descendants), MAX_LISTED + 1))
     listed = ", ".join(work[:MAX_LISTED]) + (" and more" if work[MAX_LISTED:] else "")
@@ -227,3 +226,7 @@ def _copy_child_outcomes(job_id: int, steps: Sequence[Step], kept: Sequence[Step
                     f"Cannot fork job {job_id} after {spawn.name!r} because child job {child_id} "
                     f"{'has not finished' if child else 'was pruned'}. {advice}"
                 )
+
+
+def _name_final_work(steps: Sequence[Step]) -> Iterable[str]:
+    return ["possibly an erased step"] if has_erased_undos(steps) else map(name_work, list_withdrawn(steps))

@@ -185,13 +185,18 @@ class ChildWork:
             yield f"Its child jobs could not be read ({self.error}). Check whether they left work to undo."
 
 
+def has_erased_undos(steps: Sequence[Step]) -> bool:
+    """Return whether an erased job had declared an undo, which it may have withdrawn."""
+    names = {step.name for step in steps}
+    return DECLARED in names and any(name.startswith(ERASED_STEP) for name in names)
+
+
 def _list_staying(job: Job, steps: Sequence[Step]) -> list[str]:
     """Return the names of a finished job's undos that will not run. An aborted job runs all that no fork holds."""
     if job.state != "succeeded":
         return list(map(get_step_name, find_holders(job.id, steps)))
-    names = {step.name for step in steps}
-    if DECLARED in names and any(name.startswith(ERASED_STEP) for name in names):
-        return ["(erased)"]
+    if has_erased_undos(steps):
+        return ["(erased)"]  # Erasing has renamed its undos.
     return [get_step_name(step.name) for step in list_work_to_undo(steps)]
 
 

@@ -146,6 +146,7 @@ def _iter_children(
     """Yield the ID of each child job of these spawns, and whether it is covered."""
     yield from ((job_id, spawn.is_covered) for spawn in spawns for job_id in spawn.ids or ())
     unrecorded = {spawn_key_prefix(parent_id, one.name): one.is_covered for one in spawns if one.ids is None}
+    # An erased parent's spawns no longer match its children's keys, so every child counts.
     is_erased = any(spawn.name.startswith(ERASED_NAME) for spawn in spawns)
     for child in storage.children(parent_id) if unrecorded else ():
         prefix = (child.unique_key or "").rpartition(":")[0]

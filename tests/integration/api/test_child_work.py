@@ -281,7 +281,7 @@ def test_failed_search_does_not_hold_back_the_compensations(monkeypatch):
     ("script", "reports"),
     [(["print", ["plain"]], {STAYS}), (["plain", ["print"]], {STAYS}), ([["plain"]], set())],
 )
-def test_erased_child_is_reported(script, reports):
+def test_erased_child_is_reported_only_if_work_stays(script, reports):
     handle = sell(lambda ctx: call(ctx, script))
     get_child(handle).erase_payload()
     assert (cancel(handle), done) == (reports, ["plain", "refund"])

@@ -132,6 +132,15 @@ def test_fork_repeats_final_work_only_with_confirm(work):
     assert done.count("charge") == 2
 
 
+def test_fork_repeats_an_erased_childs_final_work_only_with_confirm():
+    handle = start(lambda ctx: [do("quote"), ctx.call(child), ctx.wait_signal("never")])
+    client.list_jobs(kind="confirmations.child")[0].erase_payload()
+    handle.cancel()
+    drain()
+    with pytest.raises(InvalidInput, match=r"would repeat final work.* an erased step"):
+        handle.fork("do#1")
+
+
 def test_command_forks_final_work_only_with_confirm():
     handle = start(lambda ctx: [do("quote"), pay(ctx)])
     fork = ("fork", handle.id, "--from-step", "do#1")
