@@ -62,10 +62,14 @@ def query(sql, *params):
 LIST_JOBS = """
     import json
     from django_belay.db import storage_for_client
+    from django_belay.exceptions import PayloadErased
     from django_belay.storage.base import JobFilter
     rows = []
     for row in reversed(storage_for_client().storage.list_jobs(JobFilter(), limit=1000)):
-        result = get_job(row.id).result() if row.state == "succeeded" else None
+        try:
+            result = get_job(row.id).result() if row.state == "succeeded" else None
+        except PayloadErased:
+            result = "erased"
         errors = [f"{error.get('type', '')} {error.get('error')}".strip() for error in row.errors]
         rows.append(dict(kind=row.kind, state=row.state, attempt=row.attempt, result=result, errors=errors))
     print(json.dumps(rows))

@@ -28,11 +28,11 @@ def test_first_advice_is_true(postgres_server, tmp_path, pytestconfig):
         "PYTHONDONTWRITEBYTECODE": "1",
     }
     env["PYTHONHASHSEED"] = "0"  # One program iterates over a set.
-    command = [sys.executable, "-m", "tests.projects.follow_advice", "--mode=default", "--json", "runs"]
+    command = [sys.executable, "-m", "tests.projects.follow_advice", "--json", "runs.json"]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
 
-    runs = [run for run in json.loads((tmp_path / "runs-default.json").read_text()) if "outcome" in run]
+    runs = [run for run in json.loads((tmp_path / "runs.json").read_text()) if "outcome" in run]
     assert [run for run in runs if run["outcome"] not in OUTCOMES] == []
     assert [run for run in runs if (run["group"], run["outcome"]) == ("correct", "code must change")] == []
     counts = Counter(run["outcome"] for run in runs)

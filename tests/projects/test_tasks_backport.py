@@ -53,6 +53,7 @@ def test_error_for_an_unsupported_backport_names_its_version(project):
     project.write("django_tasks-0.9.0.dist-info/METADATA", "Name: django-tasks\nVersion: 0.9.0\n")
     project.write("shop/tasks.py", TASKS.replace("@task()", "@task(enqueue_on_commit=None)"))
     project.create(settings=SETTINGS, migrate=False)
-    error = project.manage("check", check=False).stderr.splitlines()[-1]
+    error = project.manage("check").stderr
+    assert "belay.W017" in error
     assert f"django-tasks 0.9.0 on Django {django.get_version()}" in error
     assert "django-tasks>=0.12" in error
