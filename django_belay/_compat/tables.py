@@ -9,9 +9,10 @@ _TABLES = {"ndarray": "numpy", "NDFrame": "pandas", "Workbook": "openpyxl", "Wor
 
 
 def find_table_type(value: object) -> str | None:
-    """Compare packages and names, because getting the classes themselves could import a library.
+    """Return the name of the class in ``_TABLES`` that a value is an instance of, or ``None``.
 
-    A cache would keep the classes that jobs define, and with them the variables that their methods use.
+    Compare packages and names, because getting the classes themselves could import a library. Don't cache the
+    result: that would keep the classes that jobs define, and the variables that their methods use.
     """
     for base in type(value).__mro__:
         name = base.__name__

@@ -293,10 +293,11 @@ class ArgumentWatch:
         is_shared = self._is_concurrent or f"{self._step}:{parameter}.{change.names[0]}" in shared.hashes
         if is_shared:
             shared.expect(self._share_attribute(parameter, change), change)
-        # Without a hash, the job's own change to a counter on self would hide that of the step.
+        # Without a hash, the job's own change to a counter would hide that of the step. Report that at once for
+        # self and for objects that hold only data. A new run checks other objects.
         is_self = parameter == "self" and change.holder is self.objects[parameter].value
-        is_state = (is_self or holds_only_data(change.holder)) and not is_model(change.holder)
-        is_unverifiable = change.is_replaced and is_state and parameter != argument_checks.CLOSURE
+        is_data = (is_self or holds_only_data(change.holder)) and not is_model(change.holder)
+        is_unverifiable = change.is_replaced and is_data and parameter != argument_checks.CLOSURE
         if change.is_lost and (not is_shared or (is_unverifiable and not shared.has_hash_after(record))):
             argument_checks.report_attributes(
                 self._job_run, self._step, parameter, self.objects[parameter], change
