@@ -29,6 +29,8 @@ SINCE_1_4 = [release for release in SINCE_1_3 if release.name != "8b0a6482"]
 SINCE_1_5 = [release for release in SINCE_1_4 if release.name != "b09babb7"]
 #: The releases that have deadlines, tags and the other features that the app ``library`` uses.
 SINCE_2_0 = [release for release in SINCE_1_5 if release.name not in ("86cb3b69", "c87bd52d")]
+#: The releases that have caps, encrypted steps and the other features that the app ``school`` uses.
+SINCE_3_0 = [release for release in SINCE_2_0 if release.name != "2b0e71c3"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -1008,36 +1010,163 @@ LIBRARY_JOBS = """
         ctx.sleep("nap", 3600)
         return [task.id == first_id, task.id]
 """
+SCHOOL_SETTINGS = """
+    INSTALLED_APPS += ["school"]
+    BELAY["QUEUES"]["school"] = {"limit": 20, "weight": 3}
+    BELAY["RATES"]["plan"] = {"usd": 1, "resets": "monthly", "per_key": True}
+    BELAY["RATES"]["words"] = ["100/h", {"tokens": 1000, "period": 7200}]
+    BELAY["RATES"]["room"] = {"running": 1}
+"""
+# Each call of a step's function leaves the note "taught LABEL".
+SCHOOL_JOBS = """
+    import asyncio
+    from decimal import Decimal
+    from functools import partial
+    import django_belay
+    from django.db import transaction
+    from django_belay import Cost, approvals, step
+    from shop.jobs import note, version, wait_for
+
+    job = partial(django_belay.job, queue="school")
+
+    def work(label):
+        note(f"taught {label}")
+        return version()
+
+    def hang(label: str) -> str:
+        if work(label) == "old":
+            wait_for("never")
+        return version()
+
+    @step
+    def quote() -> list:
+        return [Decimal("9.90"), work("quote")]
+
+    @job
+    def grade():
+        return {"secret grade": version()}
+
+    @job(encrypted=True, unique="enroll")
+    def enroll(ctx):
+        fee, quoted = quote()
+        ctx.emit({"secret event": quoted})
+        ctx.publish({"secret status": quoted})
+        message = ctx.receive()
+        ctx.reply(message, f"secret reply {quoted}")
+        [graded] = ctx.map_children("grades", grade, [{}])
+        decision = approvals.request("Is the secret pupil old enough?")
+        return [repr(fee), quoted, message.payload, graded, decision.by, ctx.wait_signal("form")]
+
+    @step(rate="plan", rate_key="pupil", cost=Cost(usd="0.60"))
+    def coach(pupil: int, number: int) -> str:
+        return work(f"coach {pupil} {number}")
+
+    @job
+    def tutor(pupil: int):
+        return [coach(pupil, number) for number in (1, 2, 3)]
+
+    @step(rate="words", estimate=Cost(tokens=500), cost=Cost(tokens=600))
+    def dictate(number: int) -> str:
+        return work(f"dictate {number}")
+
+    @job
+    def dictation():
+        return [dictate(number) for number in (1, 2)]
+
+    @job
+    def lecture():
+        return step(rate="room")(hang)("lecture")
+
+    @job
+    def seminar():
+        return step(rate="room")(work)("seminar")
+
+    def call_home(label: str) -> str:
+        if work(label) == "old" or label == "lapsed":
+            raise ConnectionError(version())
+        return version()
+
+    @job(retry_for="10000d", backoff=[900], max_attempts=1)
+    def remind(label: str):
+        return call_home(label)
+
+    @job
+    def excuse():
+        try:
+            return step(retry_for="1d", backoff=[3600])(call_home)("lapsed")
+        except ConnectionError as error:
+            return str(error)
+
+    class Register:
+        def __init__(self):
+            self.term = "spring"
+
+        @step
+        def call(self, name: str) -> str:
+            return work(f"call {name} {self.term}")
+
+    @job
+    def roll(ctx):
+        register = Register()
+        first = register.call("a")
+        ctx.sleep("nap", 3600)
+        return [first, register.call("b")]
+
+    @step
+    async def mark(marks: list, name: str) -> None:
+        await asyncio.sleep(0.05)  # So that the calls overlap.
+        marks.append([name, work(f"mark {name}")])
+
+    @job
+    async def exam(ctx):
+        marks = []
+        await asyncio.gather(mark(marks, "a"), mark(marks, "b"))
+        await ctx.sleep("nap", 3600)
+        return sorted(marks)
+
+    @step(atomic=True)
+    def notify() -> str:
+        transaction.on_commit(lambda: hang("callback"))
+        return version()
+
+    @job
+    def notice():
+        return notify()
+
+    @job
+    def referral(name: str):
+        return name
+
+    @job
+    def refer(reader: int):
+        referral.enqueue("a friend")
+
+    @job(unique="secret key")
+    def alumnus(ctx):
+        return [ctx.step("secret name", version), step(work)("alumnus")]
+"""
 
 
-def create(
-    project: Project,
-    version: str,
-    *,
-    with_studio: bool = True,
-    with_market: bool = True,
-    with_depot: bool = True,
-    with_bank: bool = True,
-    with_hotel: bool = True,
-    with_clinic: bool = True,
-    with_garage: bool = True,
-    with_bakery: bool = True,
-    with_library: bool = True,
-    **belay: object,
-) -> None:
-    """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
+def create(project: Project, version: str, release: Path | None = None, **belay: object) -> None:
+    """Write the project, with the apps that ``release`` has recorded, or else with all.
+
+    Its jobs put ``version``, "old" or "new", in their results.
+    """
+    apps = (
+        (SINCE_STEPS, STUDIO_SETTINGS),
+        (SINCE_MESSAGES, MARKET_SETTINGS),
+        (SINCE_OUTBOX, DEPOT_SETTINGS),
+        (SINCE_1_1, BANK_SETTINGS),
+        (SINCE_1_2, HOTEL_SETTINGS),
+        (SINCE_1_3, CLINIC_SETTINGS),
+        (SINCE_1_4, GARAGE_SETTINGS),
+        (SINCE_1_5, BAKERY_SETTINGS),
+        (SINCE_2_0, LIBRARY_SETTINGS),
+        (SINCE_3_0, SCHOOL_SETTINGS),
+    )
     project.create(
         JOBS,
-        SETTINGS
-        + (STUDIO_SETTINGS if with_studio else "")
-        + (MARKET_SETTINGS if with_market else "")
-        + (DEPOT_SETTINGS if with_depot else "")
-        + (BANK_SETTINGS if with_bank else "")
-        + (HOTEL_SETTINGS if with_hotel else "")
-        + (CLINIC_SETTINGS if with_clinic else "")
-        + (GARAGE_SETTINGS if with_garage else "")
-        + (BAKERY_SETTINGS if with_bakery else "")
-        + (LIBRARY_SETTINGS if with_library else ""),
+        SETTINGS + "".join(settings for releases, settings in apps if release in (None, *releases)),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -1067,6 +1196,8 @@ def create(
     project.write("bakery/jobs.py", BAKERY_JOBS)
     project.write("library/__init__.py")
     project.write("library/jobs.py", LIBRARY_JOBS)
+    project.write("school/__init__.py")
+    project.write("school/jobs.py", SCHOOL_JOBS)
     project.environment["VERSION"] = version
 
 

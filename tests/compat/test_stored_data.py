@@ -235,6 +235,32 @@ REPORT_LIBRARY = """
     results["task"] = app.AsyncResult(results["sender"][0].pop()).get(timeout=60)
     print(json.dumps(results))
 """
+REPORT_SCHOOL = f"""
+    import datetime, json
+    from django_belay import rates
+    from django_belay.exceptions import PayloadErased
+    def get_outcome(handle):
+        try:
+            return handle.state if handle.state in ("cancelled", "paused") else handle.result(timeout=60)
+        except PayloadErased:
+            return "erased"
+
+    results = {{}}
+    for kind in (
+        "enroll", "grade", "tutor", "dictation", "lecture", "seminar", "remind", "excuse", "roll", "exam", "notice",
+        "alumnus", "referral",
+    ):
+        results[kind] = [get_outcome(handle) for handle in reversed(client.list_jobs(kind=f"school.{{kind}}"))]
+    [enroll] = client.list_jobs(kind="school.enroll")
+    month = {scenario.WRITTEN_AT.date()!r}
+    print(json.dumps({{
+        **results,
+        "events": [event.payload for event in enroll.events()],
+        "published": enroll.published(),
+        "reply": client.send(enroll.id, "a duplicate", key="greeting").reply(timeout=0),
+        "usage": [rates.get_usage("plan", key=pupil, on=month).usd_micros for pupil in (7, 8)],
+    }}))
+"""
 REPORT_OUTBOX = """
     import json
     from django_belay.db import storage_for_client
@@ -276,22 +302,9 @@ def test_unfinished_jobs_resume(project, release, name):
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
     with_hotel, with_clinic = release in scenario.SINCE_1_2, release in scenario.SINCE_1_3
     with_garage, with_bakery = release in scenario.SINCE_1_4, release in scenario.SINCE_1_5
-    with_library = release in scenario.SINCE_2_0
+    with_library, with_school = release in scenario.SINCE_2_0, release in scenario.SINCE_3_0
     # A reopened journal waits for LEASE_TTL before reclaiming.
-    scenario.create(
-        project,
-        "new",
-        with_studio=with_studio,
-        with_market=with_market,
-        with_depot=with_depot,
-        with_bank=with_bank,
-        with_hotel=with_hotel,
-        with_clinic=with_clinic,
-        with_garage=with_garage,
-        with_bakery=with_bakery,
-        with_library=with_library,
-        LEASE_TTL=4,
-    )
+    scenario.create(project, "new", release, LEASE_TTL=4)
     if name == "postgres.sql":
         project.sql((release / name).read_text())
     elif name == "journal.tar.gz":
@@ -370,10 +383,12 @@ def test_unfinished_jobs_resume(project, release, name):
     if with_bakery:
         check_bakery(project, keeps_order=with_library)
     if with_garage:
-        check_garage(project, needs_retry=with_library)
+        check_garage(project, needs_retry=with_library, repeats_finally=with_school)
     if with_library:
         check_library(project)
-    if with_clinic:  # After the garage and the library, because it unfreezes every job.
+    if with_school:
+        check_school(project)
+    if with_clinic:  # After the other apps, because it unfreezes every job.
         check_clinic(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
@@ -521,14 +536,15 @@ def check_clinic(project):
     assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
 
 
-def check_garage(project, needs_retry):
+def check_garage(project, needs_retry, repeats_finally):
     # Each job keeps its charge, and repeats its failed call with the key that the old error quotes.
     # If 2.0 or later froze a job after its handler's step, only a retry by ID repeats that call.
+    # If 3.0 or later froze it, the retry also repeats the step in its finally block.
     results = json.loads(project.python(RESUME_GARAGE.replace("NEEDS_RETRY", str(needs_retry))))
     assert results == {name: ["old", True] for name in ("unfrozen", "overhaul", "outsource")}
     project.until(lambda: "worked refund cancelled old" in project.notes())
     assert sorted(note.removeprefix("worked ") for note in project.notes() if note.startswith("worked ")) == [
-        "order overhaul", "order supply", "order unfrozen", "refund cancelled old",
+        *["lock up"] * repeats_finally, "order overhaul", "order supply", "order unfrozen", "refund cancelled old",
     ]  # fmt: skip
 
 
@@ -589,6 +605,34 @@ def check_library(project):
     ]  # fmt: skip
     assert lent.index("release edition 1 old") < lent.index("reserve edition 2")
     assert lent.index("visitor 1") < lent.index("visitor 2")
+
+
+def check_school(project):
+    project.manage("belay_jobs", "erase", "--tag=reader=9", "--noinput")
+    assert json.loads(project.python(REPORT_SCHOOL)) == {
+        "enroll": [
+            ["Decimal('9.90')", "old", "secret message", {"secret grade": "old"}, "old", "secret signal"]
+        ],
+        "grade": [{"secret grade": "old"}],
+        "events": [{"secret event": "old"}],
+        "published": {"secret status": "old"},
+        "reply": "secret reply old",
+        "tutor": [["old", "old", "new"], ["old", "old", "old"]],  # The second pupil has a higher cap.
+        "usage": [1_200_000, 1_800_000],
+        "dictation": [["old", "new"]],
+        "lecture": ["new"],
+        "seminar": ["new"],
+        "remind": ["new", "cancelled"],
+        "excuse": ["new"],
+        "roll": [["old", "new"]],
+        "exam": [[["a", "old"], ["b", "old"]]],
+        "notice": ["paused"],  # The crash lost its callback.
+        "alumnus": ["erased"],
+        "referral": ["erased"],  # A job with the tag enqueued it.
+    }
+    assert sorted(note.removeprefix("taught ") for note in project.notes() if note.startswith("taught ")) == [
+        "call b spring", "coach 7 3", "dictate 2", "lapsed", "lecture", "patient", "seminar",
+    ]  # fmt: skip
 
 
 def check_outbox(project):
