@@ -19,7 +19,7 @@ from tests.admin.helpers import insert
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import run
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 
 def boxes(page: str) -> dict[str, str]:

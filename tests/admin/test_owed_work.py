@@ -25,6 +25,8 @@ from tests.integration.api.accidents import belay_jobs
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.api.programs import cleanup_jobs, done, failures, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 
@@ -98,7 +100,6 @@ def enqueue_cleanup():
     return handle, client.get(cleanup.id)
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize(("action", "work"), [("retry", ["held", "freed"]), ("dismiss", ["held"])])
 def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client, action, work):
     _, cleanup = enqueue_cleanup()
@@ -116,7 +117,6 @@ def test_cancelled_cleanup_is_reported_until_it_is_resolved(clock, admin_client,
     assert (list_failing(), client.list_jobs(), done) == ([], [], work)
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("is_erased", [False, True])
 def test_cleanup_that_cancels_itself_is_not_owed(clock, is_erased):
     handle, cleanup = enqueue_cleanup()
@@ -129,7 +129,6 @@ def test_cleanup_that_cancels_itself_is_not_owed(clock, is_erased):
     assert [one.id for one in client.list_jobs()] == [handle.id]
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("action", ["retry", "dismiss"])
 def test_fork_waits_for_a_cancelled_cleanup(clock, action):
     fork = start(offer).fork("hold_room", replace=True)
@@ -195,7 +194,6 @@ def test_advice_ignores_the_cleanup_job_that_another_sdks_retry_caused(monkeypat
     assert "This cleanup cannot run again." in belay_jobs("show", second.id)
 
 
-@pytest.mark.first_case
 @pytest.mark.parametrize("has_failed_again", [False, True])
 def test_fork_waits_for_the_first_cleanup_after_another_sdks_retry(clock, monkeypatch, has_failed_again):
     handle = cancel_offer(is_down=True)

@@ -33,7 +33,7 @@ from tests.behaviour.operations import make_awaiting
 from tests.integration.manual_worker import ack, claim, park, run, storage
 from tests.project_kind import ADMIN
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.release]
 
 URL = f"{ADMIN}belay/workflowlist/"
 START = datetime(2025, 1, 1, tzinfo=UTC)
@@ -75,11 +75,8 @@ def test_progress_and_links(viewer: Client) -> None:
     assert [one.pk for one in viewer.get(row["states"][0][2]).context["cl"].result_list] == [failed.id]
 
 
-@pytest.mark.first_case
 @pytest.mark.usefixtures("each_reader")
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 5))]
-)
+@pytest.mark.parametrize("seed", range(5))
 def test_each_workflow_is_listed_once_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members are interleaved and inserted at different times, and workflows share timestamps."""
     generator = random.Random(seed)

@@ -4,6 +4,7 @@ import os
 import signal
 from textwrap import dedent
 
+from tests.projects.forking import CELERY_MODULES
 from tests.projects.project import PRELUDE
 
 APP = """
@@ -27,6 +28,7 @@ QUICK_RECLAIM = {"LEASE_TTL": 3, "SWEEP_INTERVAL": 0.2}
 
 def create(project, tasks="", settings="", celery=None, **belay):
     """Write a project whose broker is a socket on which nothing listens."""
+    project.preloaded = CELERY_MODULES
     project.write("site_celery.py", APP)
     project.write("shop/tasks.py", PRELUDE + TASKS + dedent(tasks))
     broker = f"CELERY_BROKER_URL = 'redis+socket://{project.path}/none.sock'\n"

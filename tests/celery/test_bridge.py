@@ -255,7 +255,9 @@ def test_erasing_by_tag_covers_the_tasks_that_were_given_a_result(project):
     )
     project.work()
 
-    assert project.manage("belay_jobs", "erase", "--tag=customer=7").stdout.endswith("6 done, 0 remaining\n")
+    assert project.manage_quickly("belay_jobs", "erase", "--tag=customer=7").stdout.endswith(
+        "6 done, 0 remaining\n"
+    )
 
     results = [str(job["result"]) for job in project.jobs()]
     assert [sum(f"letter {pk}" in one for one in results) for pk in (7, 8)] == [0, 2]
@@ -279,16 +281,21 @@ TAGGED_TASKS = """
 LIST_ARGUMENTS = "for one in client.list_jobs(kind='shop.tasks.copy'): print(one.job.input.get('args'))"
 
 
-def find_text(project, text):
-    """Return the IDs of the jobs whose input or result has some text."""
-    code = (
-        f"print([one.id for one in client.list_jobs() if {text!r} in repr([one.job.input, one.job.result])])"
-    )
+def find_texts(project, *texts):
+    """Return, for each text, the IDs of the jobs whose input or result has it."""
+    code = f"""
+        stored = {{one.id: repr([one.job.input, one.job.result]) for one in client.list_jobs()}}
+        print([[pk for pk in stored if text in stored[pk]] for text in {texts!r}])
+    """
     return json.loads(call(project, code))
 
 
-def count_letters(project, customer):
-    return len(find_text(project, f"letter {customer}"))
+def find_text(project, text):
+    return find_texts(project, text)[0]
+
+
+def count_letters(project, *customers):
+    return [len(ids) for ids in find_texts(project, *(f"letter {pk}" for pk in customers))]
 
 
 @pytest.mark.release
@@ -323,25 +330,27 @@ def test_erasing_by_tag_covers_a_chords_body_and_tasks_that_predate_tags(project
     project.until(lambda: all(job["state"] == "succeeded" for job in project.jobs()))
     if is_tagged_later:
         (project.path / "no-tags").unlink()
-        project.manage("belay_jobs", "tag")
-    counts = [count_letters(project, pk) for pk in (7, 8, 9)]
+        project.manage_quickly("belay_jobs", "tag")
+    counts = count_letters(project, 7, 8, 9)
     assert counts == ([6, 1, 1] if backend else [11, 2, 3])
 
-    project.manage("belay_jobs", "erase", "--tag=customer=7")
-    assert [count_letters(project, pk) for pk in (7, 8, 9)] == [0, *counts[1:]]
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=7")
+    assert count_letters(project, 7, 8, 9) == [0, *counts[1:]]
     # The chord's arguments remain. So do its body's, if the task that sent it had no tags yet.
     unrelated = sum("'unrelated'" in text for text in call(project, LIST_ARGUMENTS).splitlines())
     assert unrelated == (2 if is_tagged_later else 1)
 
-    [shared] = {*find_text(project, "letter 8")} & {*find_text(project, "letter 9")}
+    [shared] = set.intersection(*map(set, find_texts(project, "letter 8", "letter 9")))
     for _ in range(2):
-        process = project.manage("belay_jobs", "erase", "--tag=customer=8", "--cancel-all", check=False)
+        process = project.manage_quickly(
+            "belay_jobs", "erase", "--tag=customer=8", "--cancel-all", check=False
+        )
         assert process.returncode
         assert f"Job {shared} remains: it also has data with other tags" in process.stdout
-    assert count_letters(project, 9) == counts[2]
-    project.manage("belay_jobs", "erase", str(shared))
-    project.manage("belay_jobs", "erase", "--tag=customer=8")
-    assert count_letters(project, 8) == 0
+    assert count_letters(project, 9) == counts[2:]
+    project.manage_quickly("belay_jobs", "erase", str(shared))
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=8")
+    assert count_letters(project, 8) == [0]
 
 
 FAILING_TASKS = (
@@ -391,7 +400,7 @@ def test_erasing_by_tag_covers_the_failures_that_celery_has_copied(project):
     before = call(project, LIST_STORED.format(ids=ids))
     assert all(f"letter {pk}" in before for pk in (7, 8, 9))
 
-    project.manage("belay_jobs", "erase", "--tag=customer=7")
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=7")
 
     after = call(project, LIST_STORED.format(ids=ids))
     assert "letter 7" not in after
@@ -412,11 +421,11 @@ def test_erasing_by_tag_cancels_a_waiting_chord_unless_it_is_shared(project, bod
     def list_states():
         return sorted(state for kind, state, _ in summary(project) if kind == "chord_unlock")
 
-    process = project.manage("belay_jobs", "erase", "--tag=customer=7", check=False)
+    process = project.manage_quickly("belay_jobs", "erase", "--tag=customer=7", check=False)
     assert process.returncode
     assert "remains: it waits for job" in process.stdout
     assert list_states() == ["cancelled", "ready"]
-    project.manage("belay_jobs", "erase", "--tag=customer=7", "--cancel-all")
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=7", "--cancel-all")
     assert list_states() == ["cancelled", "cancelled"]
 
 
@@ -428,11 +437,11 @@ def test_erasing_by_tag_lets_a_shared_chord_finish(project):
     project.start_worker()
     project.until(lambda: find_text(project, "letter 7"))
 
-    process = project.manage("belay_jobs", "erase", "--tag=customer=7", check=False)
+    process = project.manage_quickly("belay_jobs", "erase", "--tag=customer=7", check=False)
     assert "is unfinished, and will read its outcome" in process.stdout
 
     [later] = json.loads(call(project, "print([one.id for one in client.list_jobs(tags={'customer': 8})])"))
-    project.manage("belay_jobs", "reschedule", str(later), "--at=now")
+    project.manage_quickly("belay_jobs", "reschedule", str(later), "--at=now")
     project.until(lambda: ("copy", "succeeded") in [one[:2] for one in summary(project)])
 
 
@@ -457,8 +466,8 @@ def test_chords_body_inherits_tags_only_if_it_is_given_the_results(project):
     project.until(lambda: all(job["state"] == "succeeded" for job in project.jobs()))
 
     for pk in (7, 8, 9):
-        project.manage("belay_jobs", "erase", f"--tag=customer={pk}")
-        assert count_letters(project, pk) == 0
+        project.manage_quickly("belay_jobs", "erase", f"--tag=customer={pk}")
+        assert count_letters(project, pk) == [0]
 
 
 MAILING_TASKS = """
@@ -509,14 +518,14 @@ def test_a_task_has_the_tags_of_the_later_calls_in_its_message(project, is_tagge
     project.until(lambda: all(job["state"] in ("succeeded", "failed") for job in project.jobs()))
     if is_tagged_later:
         (project.path / "no-tags").unlink()
-        project.manage("belay_jobs", "tag")
+        project.manage_quickly("belay_jobs", "tag")
     kept = find_text(project, "letter 8")
 
-    project.manage("belay_jobs", "erase", "--tag=customer=7")
-    assert (find_text(project, "letter 7"), find_text(project, "letter 8")) == ([], kept)
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=7")
+    assert find_texts(project, "letter 7", "letter 8") == [[], kept]
 
-    [shared] = {*find_text(project, "letter 1")} & {*find_text(project, "letter 2")}
-    process = project.manage("belay_jobs", "erase", "--tag=customer=1", check=False)
+    [shared] = set.intersection(*map(set, find_texts(project, "letter 1", "letter 2")))
+    process = project.manage_quickly("belay_jobs", "erase", "--tag=customer=1", check=False)
     assert f"Job {shared} remains: it also has data with other tags" in process.stdout
     assert find_text(project, "letter 1") == [shared]
     code = "print([one.id for one in client.list_jobs() if '$part:' in str(one.job.meta)])"
@@ -547,12 +556,12 @@ def test_tags_of_later_calls_reach_no_other_call(project, is_tagged_later):
     call(project, 'chain(start.s().set(countdown=3600), mail.s(7, "letter 7"))()')
     if is_tagged_later:
         (project.path / "no-tags").unlink()
-        project.manage("belay_jobs", "tag")
+        project.manage_quickly("belay_jobs", "tag")
 
-    process = project.manage("belay_jobs", "erase", "--tag=customer=7", check=False)
+    process = project.manage_quickly("belay_jobs", "erase", "--tag=customer=7", check=False)
     assert "remains: only a later call in its message has the tags" in process.stdout
-    assert [len(find_text(project, text)) for text in ("letter 7", "shared 1", "shared 2")] == [1, 1, 1]
-    project.manage("belay_jobs", "erase", "--tag=customer=7", "--cancel-all")
+    assert [len(ids) for ids in find_texts(project, "letter 7", "shared 1", "shared 2")] == [1, 1, 1]
+    project.manage_quickly("belay_jobs", "erase", "--tag=customer=7", "--cancel-all")
     assert find_text(project, "letter 7") == []
 
 

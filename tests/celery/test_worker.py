@@ -238,7 +238,6 @@ def test_replaced_task_process_keeps_inherited_files_and_delivers_its_logs(proje
     project.until(lambda: set(project.path.glob("made-*")) == before)
 
 
-@pytest.mark.merge
 def test_task_process_flushes_sentry_and_opentelemetry(project):
     create(project, dedent(TELEMETRY) + "work = app.task(work)", "CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
     call(project, "work.delay('a'); work.delay('b')")

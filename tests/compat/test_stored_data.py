@@ -8,6 +8,7 @@ import pytest
 
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from tests.compat import scenario
+from tests.projects.forking import CELERY_MODULES
 
 RESUME = """
     import json
@@ -278,31 +279,32 @@ REPORT_OUTBOX = """
 """
 
 
-def list_releases():
-    """Return the recorded releases. Only the first and the previous one resume for a merge."""
-    ends = ("0d41ca8", scenario.PREVIOUS_RELEASE)
-    return [
-        pytest.param(path, id=path.name, marks=() if path.name in ends else pytest.mark.release)
-        for path in scenario.RELEASES
-    ]
+def list_cases():
+    """Return each recorded file with the storage that opens it. Only two releases resume for a merge."""
+    for_merge = ("0d41ca8", scenario.PREVIOUS_RELEASE)
+    # Both forms of the export file, the release with times in its enqueues' keys, and the latest features.
+    restored = ("0d41ca8", "65adb20", "f8ddcde9", *(release.name for release in scenario.SINCE_2_0))
+    cases = []
+    for release in scenario.RELEASES:
+        files = [("postgres.sql", "postgres"), ("journal.tar.gz", "journal"), ("export.belay", "postgres")]
+        if release.name in restored:
+            files.append(("export.belay", "journal"))
+        for name, storage in files:
+            marks = () if release.name in for_merge and name != "export.belay" else pytest.mark.release
+            cases.append(
+                pytest.param(release, name, storage, id=f"{name}-{storage}-{release.name}", marks=marks)
+            )
+    return cases
 
 
-@pytest.mark.parametrize("release", list_releases())
-@pytest.mark.parametrize(
-    ("name", "storage"),
-    [
-        ("postgres.sql", "postgres"),
-        ("journal.tar.gz", "journal"),
-        pytest.param("export.belay", "postgres", marks=pytest.mark.release),
-        pytest.param("export.belay", "journal", marks=pytest.mark.release),
-    ],
-)
+@pytest.mark.parametrize(("release", "name", "storage"), list_cases())
 def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
     with_depot, with_bank = release in scenario.SINCE_OUTBOX, release in scenario.SINCE_1_1
     with_hotel, with_clinic = release in scenario.SINCE_1_2, release in scenario.SINCE_1_3
     with_garage, with_bakery = release in scenario.SINCE_1_4, release in scenario.SINCE_1_5
     with_library, with_school = release in scenario.SINCE_2_0, release in scenario.SINCE_3_0
+    project.preloaded = CELERY_MODULES
     # A reopened journal waits for LEASE_TTL before reclaiming.
     scenario.create(project, "new", release, LEASE_TTL=4)
     if name == "postgres.sql":
@@ -531,7 +533,7 @@ def check_hotel(project):
 
 def check_clinic(project):
     assert project.python('print(client.find("visit").job.state)') == "paused"
-    project.manage("belay_jobs", "unfreeze", "--auto-frozen")
+    project.manage_quickly("belay_jobs", "unfreeze", "--auto-frozen")
     scenario.work_on(project, "clinic")
     assert project.python('print(*client.find("visit").result(timeout=60))') == "old old new"
 
@@ -550,7 +552,7 @@ def check_garage(project, needs_retry, repeats_finally):
 
 def check_bakery(project, keeps_order):
     assert (
-        "apologize" in project.manage("belay_jobs", "unfreeze", "--kind=bakery.cake").stdout
+        "apologize" in project.manage_quickly("belay_jobs", "unfreeze", "--kind=bakery.cake").stdout
     )  # A group skips them.
     project.python(RESUME_BAKERY)
 
@@ -608,7 +610,7 @@ def check_library(project):
 
 
 def check_school(project):
-    project.manage("belay_jobs", "erase", "--tag=reader=9", "--noinput")
+    project.manage_quickly("belay_jobs", "erase", "--tag=reader=9", "--noinput")
     assert json.loads(project.python(REPORT_SCHOOL)) == {
         "enroll": [
             ["Decimal('9.90')", "old", "secret message", {"secret grade": "old"}, "old", "secret signal"]

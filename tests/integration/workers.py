@@ -41,16 +41,18 @@ FAST_CONSTANTS = {"engine.supervisor.main.CHECK_S": 0.2, "engine.supervisor.main
 def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0, what: object = "") -> Any:
     """Poll ``condition`` and return its first truthy result.
 
+    A costly condition is polled less often, to leave the CPU to the processes that it waits for.
     On timeout, the failure message includes ``what``, or its result if it is callable.
     """
     deadline = time.monotonic() + timeout_s
     while True:
+        start = time.monotonic()
         if result := condition():
             return result
         if time.monotonic() > deadline:
             description = what() if callable(what) else what
             raise AssertionError(f"Timed out after {timeout_s:g} s waiting for {description or condition}")
-        time.sleep(0.02)
+        time.sleep(min(0.02 + 3 * (time.monotonic() - start), 1))
 
 
 @contextmanager
@@ -227,7 +229,8 @@ def journal_site(path: Path, **options: Any) -> Iterator[dict[str, Any]]:
     options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory), **options}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
     with (
-        override_settings(BELAY={**belay, **storage}),
+        # A new owner reclaims no job for one LEASE_TTL, and this process may be the one that starts it.
+        override_settings(BELAY={**belay, **storage, "LEASE_TTL": FAST["LEASE_TTL"]}),
         mock.patch("django_belay.db.is_test_run", return_value=False),
     ):
         try:

@@ -29,35 +29,45 @@ PRELOADED = (
     "django_belay.db.postgres",
     "django_belay.steps",
 )
+#: These are imported too for a project that uses the Celery bridge.
+CELERY_MODULES = (
+    "celery.app.amqp",
+    "celery.app.base",
+    "celery.backends.base",
+    "celery.beat",
+    "celery.worker.consumer",
+    "django_belay.engine.durable.short_calls.foreign_tasks",
+    "kombu.transport.redis",
+)
 #: A project does not inherit these from the tests.
 UNSET_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE")
 TIMEOUT_S = 120
 _lock = Lock()
 
 
-def manage(path, environment, arguments):
-    """Run a command of the project in ``path``, and return a ``CompletedProcess``."""
+def manage(path, environment, arguments, modules=()):
+    """Run a command of the project in ``path``, with ``modules`` preloaded too. Return a ``CompletedProcess``."""
     with _lock, TemporaryDirectory() as directory:
         outputs = [f"{directory}/stdout", f"{directory}/stderr"]
-        server = _start_server(environment["PYTHONPATH"])
+        server = _start_server(environment["PYTHONPATH"], modules)
         print(json.dumps([str(path), environment, arguments, outputs]), file=server.stdin, flush=True)
         code = int(server.stdout.readline())
         return subprocess.CompletedProcess(arguments, code, *(Path(name).read_text() for name in outputs))
 
 
 @cache
-def _start_server(python_path):
+def _start_server(python_path, modules):
     environment = {**os.environ, "PYTHONPATH": python_path}
     for name in UNSET_VARIABLES:
         environment.pop(name, None)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    server = subprocess.Popen([sys.executable, "-P", __file__], env=environment, text=True, **pipes)
+    server = subprocess.Popen([sys.executable, "-P", __file__, *modules], env=environment, text=True, **pipes)
     atexit.register(server.communicate)
     return server
 
 
 def _serve():
-    for name in PRELOADED:
+    for name in (*PRELOADED, *sys.argv[1:]):
         import_module(name)
     gc.freeze()
     for line in sys.stdin:

@@ -86,6 +86,7 @@ class Project:
         self.environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         for name in forking.UNSET_VARIABLES:
             self.environment.pop(name, None)
+        self.preloaded = ()
         self._workers = []
 
     def write(self, name, text=""):
@@ -102,7 +103,7 @@ class Project:
         self.write("shop/__init__.py")
         self.write_jobs(jobs)
         if migrate:
-            self._manage_quickly("migrate", "--run-syncdb")
+            self.manage_quickly("migrate", "--run-syncdb")
 
     def write_jobs(self, jobs):
         self.write("shop/jobs.py", PRELUDE + dedent(jobs))
@@ -121,15 +122,16 @@ class Project:
 
     def python(self, code):
         """Run code with the names of shop/jobs.py imported, and return its output."""
-        return self._manage_quickly(
+        return self.manage_quickly(
             "shell", "-v0", "-c", "from shop.jobs import *\n" + dedent(code)
         ).stdout.strip()
 
-    def _manage_quickly(self, *arguments):
+    def manage_quickly(self, *arguments, check=True):
+        """Run a command in a fork that has imported Django and the modules in ``preloaded``."""
         if self._read("manage.py") != MANAGE:  # It may have to run before Django is imported.
-            return self.manage(*arguments)
-        done = forking.manage(self.path, self.environment, arguments)
-        assert done.returncode == 0, done.stderr[-3000:]
+            return self.manage(*arguments, check=check)
+        done = forking.manage(self.path, self.environment, arguments, self.preloaded)
+        assert not check or done.returncode == 0, done.stderr[-3000:]
         return done
 
     def start_worker(self, *arguments):

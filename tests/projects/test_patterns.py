@@ -65,7 +65,6 @@ def test_saga_compensates_after_a_cancellation(site):
     assert site(f"get_job({waiting}).state, get_job({running}).state") == ["cancelled", "cancelled"]
 
 
-@pytest.mark.merge
 def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
     site.hold("release hotel")
     trip = site("book_trip.enqueue(1, ['flight', 'hotel', 'opera']).id")
@@ -77,7 +76,6 @@ def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
     assert site.requests("release") == ["release hotel", "release flight"]
 
 
-@pytest.mark.merge
 def test_saga_compensates_only_without_a_confirmation(site):
     confirmed = site("book_trip.enqueue(1, ['flight']).id")
     abandoned = site("book_trip.enqueue(2, ['ferry']).id")

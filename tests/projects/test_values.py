@@ -5,7 +5,7 @@ import pytest
 from tests.integration.workers import eventually, stop_owner
 from tests.values import table
 
-pytestmark = pytest.mark.merge
+pytestmark = [pytest.mark.merge, pytest.mark.first_case]
 
 JOBS = "from tests.values.jobs import SCOPE, start"
 POINTS = {

@@ -37,7 +37,7 @@ def list_seeds():
 
 
 @pytest.mark.parametrize("seed", list_seeds())
-@pytest.mark.parametrize("backend", ["journal", "postgres"])
+@pytest.mark.parametrize("backend", ["journal", pytest.param("postgres", marks=pytest.mark.release)])
 def test_waiting_job_is_served_and_seen(request, monkeypatch, backend, seed):
     mix, storage = make_mix(seed), request.getfixturevalue(f"{backend}_store")
     monkeypatch.setattr("django_belay.contract.backoff.random", random.Random(seed))

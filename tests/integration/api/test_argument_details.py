@@ -10,7 +10,7 @@ from django_belay import Chunk, job, schedules
 from django_belay.testing import drain, override_belay
 from tests.integration.manual_worker import storage
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.release]
 
 ROW = {"payer": "ann", "to": "bob", "amount": "5"}
 BERLIN = datetime(2026, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))

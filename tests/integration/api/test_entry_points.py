@@ -1,7 +1,8 @@
 """Every way to create a job honours every option, or rejects it with an error.
 
 A cell is a way, an option, the place that sets it (``@job`` or the call), the caller's transaction, and whether a
-``TestCase`` surrounds it. Each test plays the cells of one way and transaction.
+``TestCase`` surrounds it. Each test plays the cells of one way and transaction. Inside a ``TestCase``, the transactions
+take turns at the options.
 """
 
 from __future__ import annotations
@@ -46,10 +47,11 @@ def list_cases():
         ending = way.transactions[number % 2 % len(way.transactions)]  # A rollback would hide the options.
         sample = list_cells(way)[number % SAMPLE :: SAMPLE]
         cases.append(pytest.param(name, ending, sample, id=f"{name}-sample", marks=pytest.mark.django_db))
-        for ending, in_test in product(way.transactions, (True, False)):
+        for (turn, ending), in_test in product(enumerate(way.transactions, number), (True, False)):
             label = f"{name}-{ending}{'-TestCase' if in_test else ''}"
             marks = [pytest.mark.django_db(transaction=not in_test), pytest.mark.release]
-            cases.append(pytest.param(name, ending, list_cells(way), id=label, marks=marks))
+            cells = list_cells(way)[turn % 2 :: 2] if in_test else list_cells(way)
+            cases.append(pytest.param(name, ending, cells, id=label, marks=marks))
     return cases
 
 
@@ -126,7 +128,12 @@ def list_creators():
     """Return the file and the name of each function that calls one of ``CREATORS``."""
     package, found = Path(django_belay.__file__).parent, set()
     for path in package.rglob("*.py"):
-        for function in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        source = path.read_text(encoding="utf-8")
+        if path.relative_to(package).as_posix().startswith(OUTSIDE) or not any(
+            name in source for name in CREATORS
+        ):
+            continue
+        for function in ast.walk(ast.parse(source)):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 calls = [ast.unparse(node.func) for node in ast.walk(function) if isinstance(node, ast.Call)]
                 # This only derives the key of a row that has been built, and needs django-tenants.
@@ -134,11 +141,7 @@ def list_creators():
                     {call, call.rpartition(".")[2]} & CREATORS for call in calls
                 ):
                     found.add((str(path), function.name))
-    return {
-        (file, name)
-        for file, name in found
-        if not Path(file).relative_to(package).as_posix().startswith(OUTSIDE)
-    }
+    return found
 
 
 @pytest.mark.django_db

@@ -91,6 +91,7 @@ def simulate(monkeypatch):
     return simulate
 
 
+@pytest.mark.first_case
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(MERGE_SEEDS))
 @pytest.mark.parametrize("simulation_class", [Simulation, SagaSimulation], ids=["on_abort", "undo"])
@@ -104,6 +105,7 @@ def simulate_shop(simulate, monkeypatch):
     return simulate
 
 
+@pytest.mark.first_case
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(MERGE_DEPLOYMENT_SEEDS))
 def test_deployment_never_moves_money(simulate_shop, seed):
@@ -111,6 +113,7 @@ def test_deployment_never_moves_money(simulate_shop, seed):
         simulate_shop(DeploymentSimulation, seed)
 
 
+@pytest.mark.first_case
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds(MERGE_ACCIDENT_SEEDS))
 def test_only_a_decision_undoes_work(simulate_shop, seed):

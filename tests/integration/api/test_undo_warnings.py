@@ -16,6 +16,8 @@ from tests.admin.helpers import act
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, reported, start
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 

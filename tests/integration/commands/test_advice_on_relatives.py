@@ -18,6 +18,8 @@ from tests.integration.commands.jobs_helpers import command
 from tests.integration.commands.show_helpers import list_commands, show
 from tests.integration.manual_worker import ack, claim, storage
 
+pytestmark = pytest.mark.release
+
 clock = programs.clock
 
 
@@ -93,7 +95,6 @@ def test_running_job_that_succeeds_before_it_is_replaced():
     assert (f"because job {handle.id} succeeded" in show(fork.id), list_actions(fork)) == (True, [])
 
 
-@pytest.mark.release
 def test_children_lead_to_the_parent_that_must_be_forked_and_then_to_its_fork():
     def main(ctx):
         ctx.spawn("order", order, {})

@@ -141,6 +141,7 @@ def test_failures_are_one_alert_and_one_recovery(cluster):
     assert [problem.text for problem in sent[1].resolved] == [problem.text for problem in alert.new]
 
 
+@pytest.mark.release
 def test_brief_changes_are_not_announced(cluster):
     cluster.fail()
     cluster.run(60)
@@ -154,6 +155,7 @@ def test_brief_changes_are_not_announced(cluster):
     assert cluster.run(90) == []
 
 
+@pytest.mark.release
 def test_old_failure_does_not_hide_the_next_outage(cluster):
     cluster.fail()
     assert len(cluster.run(90)) == 1
@@ -166,6 +168,7 @@ def test_old_failure_does_not_hide_the_next_outage(cluster):
 RETRYING = "10 shop.payout jobs are retrying after errors."
 
 
+@pytest.mark.release
 def test_final_failures_are_announced_once_after_retries_were(cluster):
     cluster.retry()
     assert cluster.run(90) == [f"Warning: {RETRYING}"]
@@ -183,6 +186,7 @@ def test_final_failures_are_announced_once_after_retries_were(cluster):
     assert storage().find_signal([ALERTS_SCOPE], "seen").payload == []
 
 
+@pytest.mark.release
 def test_old_failure_does_not_hide_final_failures_after_retries(cluster):
     cluster.fail()
     cluster.clock.advance(timedelta(hours=2))
@@ -226,6 +230,7 @@ def test_each_group_of_frozen_jobs_is_announced_after_retries_were(cluster):
         assert difference in sent[-1].text
 
 
+@pytest.mark.release
 def test_old_frozen_job_does_not_hide_the_next_of_its_group(cluster):
     for gap, expected in [(0, 1), (50, 0), (50, 0), (70, 1)]:
         cluster.clock.advance(timedelta(minutes=gap))
@@ -255,6 +260,7 @@ OLD_ENTRY = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.first_case
 @pytest.mark.parametrize("fails", ["before", "during", "after"])
 def test_upgrade_announces_only_failures_that_the_earlier_release_did_not_see(cluster, fails):
@@ -295,6 +301,7 @@ def test_warning_that_becomes_an_error_is_announced_again():
         tracker.mark_announced(due)
 
 
+@pytest.mark.release
 def test_problem_that_a_worse_one_covers_is_not_resolved(cluster):
     now = cluster.clock.now()
     storage().insert_jobs([NewJob(kind="k", queue="mail")], now=now)
@@ -326,6 +333,7 @@ def test_recovery_keeps_the_whole_first_sentence(key, first):
     assert alert.subject == f"Resolved: {first}"
 
 
+@pytest.mark.release
 def test_successor_knows_what_was_announced(cluster):
     cluster.fail()
     assert len(cluster.run(90)) == 1

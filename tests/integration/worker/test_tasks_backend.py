@@ -11,7 +11,7 @@ from django_belay.tasks_backend._compat import TaskResultStatus
 from tests.app import tasks
 from tests.integration.workers import Site, StartWorker
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.merge]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_worker_runs_tasks(site: Site, start_worker: StartWorker) -> None:
