@@ -189,6 +189,11 @@ def job_error(
     )
 
 
+def find_named_jobs(text: str) -> list[int]:
+    """Return the IDs in the messages of ``job_error()`` that a text contains, in their order."""
+    return list(dict.fromkeys(map(int, re.findall(r"Job (\d{1,19}) \(", text))))
+
+
 def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:
     """Return a copy of an error entry that is valid for ``jsonb``, has secrets masked and is size-limited."""
     if isinstance(encrypted := entry.get(ENCRYPTED_MARKER), str) and _CIPHERTEXT.fullmatch(encrypted):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from django_belay.contract.encryption import ENCRYPTED_MARKER, UNKNOWN_KEY, Key, decrypt_if_needed, encrypt
-from django_belay.contract.error_entry import job_error, list_entries, storable_entry
+from django_belay.contract.error_entry import find_named_jobs, job_error, list_entries, storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dumps
 from django_belay.contract.state import State
@@ -66,11 +66,16 @@ def read_job_error(
 
 
 def protect_exception(data: dict[str, JSON], keys: Sequence[Key], *, is_secret: bool) -> dict[str, JSON]:
-    """Return what to store for an encoded exception. It is also secret if it holds another job's decrypted errors."""
+    """Return what to store for an encoded exception. It is also secret if it holds another job's decrypted errors.
+
+    If it has the errors of other jobs, their IDs and its classes are plain. Erasing one of those jobs needs them.
+    """
     text = dumps(data)
     if not is_secret and rb"\"%s\"" % ENCRYPTED_MARKER.encode() not in text:
         return data
-    return {"type": data["type"], "message": PLACEHOLDER, "classes": data["classes"], **encrypt(text, keys)}
+    jobs = find_named_jobs(text.decode())
+    for_erasure = {"jobs": jobs, "classes": data["classes"]} if jobs else {}
+    return {"type": data["type"], "message": PLACEHOLDER, **for_erasure, **encrypt(text, keys)}
 
 
 def read_exception(stored: dict[str, JSON], keys: Sequence[Key]) -> dict[str, JSON]:

@@ -5,7 +5,7 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.records.cleanup import IDLE_REASONS
-from django_belay.records.copied_errors import OUTCOMES, SIGNALS, Data, list_changes
+from django_belay.records.copied_errors import EXCEPTIONS, OUTCOMES, SIGNALS, Data, list_changes
 from django_belay.records.erasure import KEPT_META, KEPT_STEPS
 from django_belay.records.kept_keys import UNCHOSEN_KEYS
 from django_belay.records.reserved import Place, Trait, select
@@ -31,10 +31,8 @@ def erase(job_id: int, holder_ids: Sequence[int], transaction: Transaction) -> R
     return states
 
 
-def _read_data(
-    transaction: Transaction, job_id: int, prefixes: tuple[str, ...], clues: Sequence[str]
-) -> Iterator[Data]:
-    lists = {"clues": clues, "prefixes": prefixes, "outcomes": OUTCOMES, "signals": SIGNALS}
+def _read_data(transaction: Transaction, job_id: int, clues: Sequence[str]) -> Iterator[Data]:
+    lists = {"clues": clues, "exceptions": EXCEPTIONS, "outcomes": OUTCOMES, "signals": SIGNALS}
     params = {"job_id": job_id, **{key: list(lists[key]) for key in lists}}
     for place, key, data, payload in transaction.run("find_job_data", params):
         yield Data(place, key, payload if data is None else bytes(data), key)

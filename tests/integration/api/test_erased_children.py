@@ -28,6 +28,13 @@ def middle(ctx, name: str):
     ctx.call(greet, name)
 
 
+@job(kind="erased.continues", max_attempts=1)
+def continues(ctx, name: str, is_first: bool = True):
+    if is_first:
+        ctx.continue_as_new(name=name, is_first=False)
+    ctx.call(greet, name)
+
+
 @job(kind="erased.rewords", max_attempts=1)
 def rewords(ctx, name: str):
     raise RuntimeError(describe_failure(ctx, name).upper())
@@ -111,6 +118,31 @@ def collects_in_a_step(ctx, name):
     do("rest")
 
 
+def rewords_what_it_collects(ctx, name):
+    def collect():
+        try:
+            ctx.wait_children("greet")
+        except ChildrenFailed as error:
+            raise RuntimeError(f"Not greeted: {error}") from None
+
+    ctx.spawn("greet", greet, {"name": name})
+    with suppress(RuntimeError):
+        ctx.step("collect", collect)
+    do("rest")
+
+
+def rewords_the_error_of_a_continued_job(ctx, name):
+    def call():
+        try:
+            ctx.call(continues, name)
+        except JobError as error:
+            raise RuntimeError(f"Not greeted: {error}") from None
+
+    with suppress(RuntimeError):
+        ctx.step("call", call)
+    do("rest")
+
+
 def has_a_grandchild(ctx, name):
     with suppress(JobFailed):
         step(lambda: ctx.call(middle, name))()
@@ -172,6 +204,8 @@ def get_child(name):
         rewords_outside_a_nested_named_step,
         calls_in_a_step_with_a_long_name,
         collects_in_a_step,
+        rewords_what_it_collects,
+        rewords_the_error_of_a_continued_job,
         has_a_grandchild,
         quotes_in_its_error,
         quotes_in_its_log,
@@ -343,13 +377,58 @@ def test_retried_step_replays_the_exception_of_a_step_beside_the_child(call):
     assert (finish(parent), parent.result()) == ("succeeded", "expired card")
 
 
-def test_retried_encrypted_parent_catches_its_erased_exceptions():
-    def main(ctx):
-        with suppress(JobFailed):
-            step(lambda: ctx.call(greet, "Ada B"), max_attempts=1)()
-        do_in_retry("rest")
+def declines_after_the_child(ctx):
+    describe_failure(ctx, "Ada B")
+    declines(ctx)
 
-    parent = start(main, encrypted=True, max_attempts=1)
-    client.list_jobs(kind="erased.greet")[0].erase_payload()
+
+def declines_because_of_the_child(ctx):
+    try:
+        ctx.call(greet, "Ada B")
+    except JobError as error:
+        raise Declined("expired card") from error
+
+
+@pytest.mark.parametrize("function", [declines_after_the_child, declines_because_of_the_child])
+def test_step_that_called_the_child_keeps_the_rest_of_its_exception(function):
+    def main(ctx):
+        try:
+            step(function, max_attempts=1)(ctx)
+        except Declined as error:
+            texts = [error.code, str(error)]
+        do_in_retry("rest")
+        return texts
+
+    parent = start(main, max_attempts=1)
+    get_child("Ada B").erase_payload()
+    assert "Ada B" not in read_all(parent.id)
     parent.retry()
-    assert finish(parent) == "succeeded"
+    assert (finish(parent), parent.result()) == ("succeeded", ["expired card"] * 2)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("other", ["Bob C", "Ada B"])
+def test_retried_parent_reads_the_errors_of_its_other_children(encrypted, other):
+    def main(ctx):
+        errors = []
+        for name in ("Ada B", other):
+            try:
+                step(lambda name: ctx.call(greet, name), max_attempts=1)(name)
+            except JobFailed as error:
+                errors.append(error)
+        try:
+            step(fails, max_attempts=1)(ctx, other)
+        except ChildrenFailed as error:
+            errors += error.failures
+        do_in_retry("rest")
+        return [[error.job_id, get_message(error)] for error in errors]
+
+    parent = start(main, encrypted=encrypted, max_attempts=1)
+    ids = sorted(child.id for child in client.list_jobs(kind="erased.greet"))
+    client.erase_payload(ids[0])
+    parent.retry()
+    messages = ["$erased", *[f"No mailbox for {other}."] * 2]
+    assert (finish(parent), parent.result()) == (
+        "succeeded",
+        list(map(list, zip(ids, messages, strict=True))),
+    )

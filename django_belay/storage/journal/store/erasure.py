@@ -9,7 +9,7 @@ from django_belay.contract.error_entry import MARKS
 from django_belay.contract.job import Job
 from django_belay.contract.state import is_terminal
 from django_belay.records.cleanup import IDLE_REASONS
-from django_belay.records.copied_errors import OUTCOMES, SIGNALS, Data, list_changes
+from django_belay.records.copied_errors import EXCEPTIONS, OUTCOMES, SIGNALS, Data, list_changes
 from django_belay.records.copies import KEY_PREFIXES, read_source_id
 from django_belay.records.erasure import ERASED, ERASED_TEXT, KEPT_META, erase_spawn_key, erase_step_name
 from django_belay.records.kept_keys import get_erased_key
@@ -53,15 +53,13 @@ def _list_ancestors(txn: Transaction, job: Job) -> list[Job]:
     return list(found.values())
 
 
-def _read_data(
-    txn: Transaction, job_id: int, prefixes: tuple[str, ...], clues: Sequence[str]
-) -> Iterator[Data]:
+def _read_data(txn: Transaction, job_id: int, clues: Sequence[str]) -> Iterator[Data]:
     state = txn.memory.state
     for key, _ in txn.memory.list_steps(job_id):
         step = txn.table_row("steps", key) or {}  # An earlier job of the transaction may have changed it.
         name = step["name"]
-        value = unpack(step["value"]) if name.startswith((*prefixes, *OUTCOMES)) else None
-        if value and (name.startswith(prefixes) or any(clue.encode() in value for clue in clues)):
+        value = unpack(step["value"]) if name.startswith((*EXCEPTIONS, *OUTCOMES)) else None
+        if value and (name.startswith(EXCEPTIONS) or any(clue.encode() in value for clue in clues)):
             yield Data("step", key, value, name)
     for key in state.signals.list_keys(names.job_scope(job_id)):
         signal = txn.table_row("signals", key)
