@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import chain, islice
 from typing import Final
 
 from django_belay import conf
@@ -123,15 +122,18 @@ def describe_final_work(job_id: int, kept: Iterable[str]) -> str:
     """Say why a fork that keeps these records needs ``confirm``, or return an empty string if it does not."""
     steps, kept = control.get_steps(job_id), set(kept)
     spawns = [spawn for spawn in list_spawns(steps) if spawn_step(spawn.name) not in kept]
-    histories = iter_histories(storage_for_client().storage, job_id, spawns)
-    in_descendants = (
-        f"{work} in job {pk}" for pk, history in histories for work in _name_final_work(history)
-    )
-    work = list(islice(chain(map(name_work, list_repeated(steps, kept)), in_descendants), MAX_LISTED + 1))
-    listed = ", ".join(work[:MAX_LISTED]) + (" and more" if work[MAX_LISTED:] else "")
-    return (
-        f"A fork of job {job_id} would repeat final work, whose undo was withdrawn: {listed}." if work else ""
-    )
+    work, erased = list(map(name_work, list_repeated(steps, kept))), None
+    for pk, history in iter_histories(storage_for_client().storage, job_id, spawns):
+        work += (f"{name_work(declaration)} in job {pk}" for declaration in list_withdrawn(history))
+        erased = pk if has_erased_undos(history) else erased
+        if len(work) > MAX_LISTED:
+            break
+    if work:
+        listed = ", ".join(work[:MAX_LISTED]) + (" and more" if work[MAX_LISTED:] else "")
+        return f"A fork of job {job_id} would repeat final work, whose undo was withdrawn: {listed}."
+    if erased:
+        return f"A fork of job {job_id} may repeat final work, because erasing job {erased} has hidden its undos."
+    return ""
 
 
 def _copy_rules(steps: Sequence[Step], kept: Sequence[Step]) -> list[NewStep]:
@@ -226,7 +228,3 @@ def _copy_child_outcomes(job_id: int, steps: Sequence[Step], kept: Sequence[Step
                     f"Cannot fork job {job_id} after {spawn.name!r} because child job {child_id} "
                     f"{'has not finished' if child else 'was pruned'}. {advice}"
                 )
-
-
-def _name_final_work(steps: Sequence[Step]) -> Iterable[str]:
-    return ["possibly an erased step"] if has_erased_undos(steps) else map(name_work, list_withdrawn(steps))

@@ -186,7 +186,7 @@ class ChildWork:
 
 
 def has_erased_undos(steps: Sequence[Step]) -> bool:
-    """Return whether an erased job had declared an undo, which it may have withdrawn."""
+    """Return whether a job is erased and had declared an undo. Erasing hides whether it was withdrawn."""
     names = {step.name for step in steps}
     return DECLARED in names and any(name.startswith(ERASED_STEP) for name in names)
 

@@ -137,7 +137,7 @@ def test_fork_repeats_an_erased_childs_final_work_only_with_confirm():
     client.list_jobs(kind="confirmations.child")[0].erase_payload()
     handle.cancel()
     drain()
-    with pytest.raises(InvalidInput, match=r"would repeat final work.* an erased step"):
+    with pytest.raises(InvalidInput, match="may repeat final work, because erasing job"):
         handle.fork("do#1")
 
 
