@@ -208,6 +208,8 @@ class Registry:
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self._broken_modules: set[str] = set()
+        #: Whether a module has failed to import, so that an unknown kind may be one of its jobs.
+        self.is_incomplete = False
         self.on_register: Callable[[JobDefinition], None] | None = None
         #: Imports the project's jobs, for the ``ready()`` of an app that comes before this one.
         self.discover: Callable[[], None] | None = None
@@ -243,6 +245,7 @@ class Registry:
         try:
             yield
         except BaseException:
+            self.is_incomplete = True
             added = [one for name, one in self._by_kind.copy().items() if one is not earlier.get(name)]
             self._broken_modules |= {one.function.__module__ for one in added} - sys.modules.keys()
             raise
@@ -251,11 +254,8 @@ class Registry:
         module = definition.function.__module__
         return module not in self._broken_modules or module in sys.modules  # A later import may succeed.
 
-    def find(self, kind: str, *, with_broken: bool = False) -> JobDefinition | None:
-        """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's.
-
-        The jobs of a module that failed to import can't run, but ``with_broken`` finds them to mask their arguments.
-        """
+    def find(self, kind: str) -> JobDefinition | None:
+        """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's."""
         if kind not in self._by_kind:
             kind = kind.removeprefix(CLEANUP)
         if kind not in self._by_kind:
@@ -263,7 +263,7 @@ class Registry:
             if self.adopt_task is not None and kind not in self._by_kind:
                 self.adopt_task(kind)
         definition = self._by_kind.get(kind)
-        return definition if definition and (with_broken or self._is_usable(definition)) else None
+        return definition if definition and self._is_usable(definition) else None
 
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
@@ -279,12 +279,9 @@ class Registry:
         kinds = {name: one.options.retention for name, one in self._by_kind.copy().items()}
         return replace(policy, kinds={name: periods for name, periods in kinds.items() if periods})
 
-    def list_with_broken(self) -> list[JobDefinition]:
-        self.load()
-        return list(dict.fromkeys(self._by_kind.values()))
-
     def __iter__(self) -> Iterator[JobDefinition]:
-        return filter(self._is_usable, self.list_with_broken())
+        self.load()
+        return filter(self._is_usable, dict.fromkeys(self._by_kind.values()))
 
     def __contains__(self, kind: object) -> bool:
         return isinstance(kind, str) and self.find(kind) is not None

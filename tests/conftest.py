@@ -21,6 +21,7 @@ from django.db import connections
 from hypothesis import HealthCheck, settings
 
 from django_belay import db
+from django_belay.registry import registry
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
 from tests.tiers import TIERS, get_tier, includes, iter_tiers
@@ -190,9 +191,10 @@ def belay_wakeups(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture(autouse=True)
-def _forget_requests() -> None:
-    """Keep one test's HTTP requests from making this a web process for the next."""
+def _forget_earlier_tests() -> None:
+    """Keep one test's HTTP requests and failed imports from affecting the next."""
     db.serves_requests.clear()
+    registry.is_incomplete = False
 
 
 @pytest.fixture

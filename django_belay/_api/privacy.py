@@ -1,7 +1,8 @@
 """What pages and reports hide: from everyone, a job's sensitive arguments, and from viewers, what payloads reveal.
 
-An argument is *sensitive* if ``@sensitive_variables`` on the job's function names it. The results here are only for
-display. Never store one, or use it as the initial value of a form.
+An argument is *sensitive* if ``@sensitive_variables`` on the job's function names it. If a module has failed to import,
+so is every argument of an unknown kind, because its marks can't be read. The results here are only for display.
+Never store one, or use it as the initial value of a form.
 """
 
 import re
@@ -52,8 +53,10 @@ def is_sensitive_in_step(kind: str, function: Callable[..., Any], name: str) -> 
 
 
 def has_sensitive_argument(kind: str) -> bool:
-    definition = registry.find(kind, with_broken=True)
-    if definition is None or not has_marks(_get_function(definition)):
+    definition = registry.find(kind)
+    if definition is None:
+        return registry.is_incomplete
+    if not has_marks(_get_function(definition)):
         return False
     parameters = definition.codec.call_signature.parameters.values()
     # Any name that is marked can be passed in **kwargs.
@@ -75,9 +78,11 @@ def list_shown_paths(definition: JobDefinition) -> Iterator[tuple[str, ...]]:
 
 def mask_input(kind: str, input: JSON) -> JSON:
     """Return a job's input with ``MASK`` in place of each sensitive argument."""
-    definition = registry.find(kind, with_broken=True)
-    if definition is None or not isinstance(input, dict) or is_encrypted(input) or input == ERASED:
+    definition = registry.find(kind)
+    if not isinstance(input, dict) or is_encrypted(input) or input == ERASED:
         return input
+    if definition is None:
+        return dict.fromkeys(input, MASK) if registry.is_incomplete else input
     masked = _mask_named(definition, input)
     if not (hasattr(definition.function, "task") and has_sensitive_argument(kind)):
         return masked

@@ -4,13 +4,25 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from django.db.models import Case, Q, QuerySet, TextField, When
+from django.db.models import Case, Q, QuerySet, TextField, Value, When
 from django.db.models.functions import Cast
 
 from django_belay._api.privacy import has_sensitive_argument, list_shown_paths
 from django_belay.queries.matching import TextAt
 from django_belay.records.reserved import CLEANUP
-from django_belay.registry import registry
+from django_belay.registry import JobDefinition, registry
+
+
+def _list_names(definition: JobDefinition) -> list[str]:
+    return [prefix + name for prefix in ("", CLEANUP) for name in (definition.kind, *definition.aliases)]
+
+
+def match_unknown_kinds() -> Q:
+    """Match the jobs that hide all their arguments, because they may be defined in a module that failed to import."""
+    registry.load()
+    if not registry.is_incomplete:
+        return Q(kind__in=())
+    return ~Q(kind__in=[name for definition in registry for name in _list_names(definition)])
 
 
 class HiddenArguments:
@@ -27,13 +39,10 @@ class HiddenArguments:
             for kind in stored_kinds or all_jobs.values_list("kind", flat=True).distinct():
                 registry.find(kind)
         self._kinds = defaultdict[tuple[tuple[str, ...], ...], list[str]](list)
-        for definition in registry.list_with_broken():
+        for definition in registry:
             if has_sensitive_argument(definition.kind):
-                names = (definition.kind, *definition.aliases)
-                self._kinds[tuple(list_shown_paths(definition))] += [
-                    *names,
-                    *(CLEANUP + one for one in names),
-                ]
+                self._kinds[tuple(list_shown_paths(definition))] += _list_names(definition)
+        self._unknown = match_unknown_kinds()
 
     def match_jobs(self, path: Sequence[str] = ()) -> Q:
         """Match the jobs that hide any part of the input at a path. Those that hide any at all hide their keys too."""
@@ -43,9 +52,11 @@ class HiddenArguments:
             if not any(tuple(path[: len(one)]) == one for one in shown)
             for kind in kinds
         ]
-        return Q(kind__in=kinds)
+        return Q(kind__in=kinds) | self._unknown
 
     def get_input_text(self) -> Case:
         """Return an expression for the text of what a job's input shows."""
         cases = (When(kind__in=kinds, then=TextAt("input", shown)) for shown, kinds in self._kinds.items())
-        return Case(*cases, default=Cast("input", TextField()))
+        return Case(
+            *cases, When(self._unknown, then=Value("", TextField())), default=Cast("input", TextField())
+        )

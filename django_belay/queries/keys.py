@@ -11,6 +11,7 @@ from django.db.models.functions import Substr
 
 from django_belay._api.privacy import is_sensitive_argument
 from django_belay.contract.admission import Partition
+from django_belay.queries.hidden_arguments import match_unknown_kinds
 from django_belay.registry import registry
 from django_belay.utils.masking import MASK, is_secret_name, mask_and_truncate
 
@@ -83,9 +84,12 @@ def find_busiest_keys(jobs: QuerySet[Any], queue: str, partition: Partition, now
 def mask_key(jobs: QuerySet[Any], queue: str, partition: Partition, key: str) -> str:
     """Return a key of a queue's waiting jobs in the form in which it may be shown."""
     is_secret = is_secret_name(partition.key)
-    hiding = (one for one in registry.list_with_broken() if _is_secret(partition, {one.kind}))
-    if not is_secret and (kinds := [kind for one in hiding for kind in (one.kind, *one.aliases)]):
-        is_secret = jobs.filter(queue=queue, state__in=("ready", "awaiting"), kind__in=kinds).exists()
+    kinds = [
+        kind for one in registry if _is_secret(partition, {one.kind}) for kind in (one.kind, *one.aliases)
+    ]
+    if not is_secret and partition.column == "input":
+        hiding = Q(kind__in=kinds) | match_unknown_kinds()
+        is_secret = jobs.filter(hiding, queue=queue, state__in=("ready", "awaiting")).exists()
     return format_key(key, is_secret)
 
 
@@ -97,10 +101,9 @@ def _classify(state: str, is_due: bool | None) -> str:
 
 
 def _is_secret(partition: Partition, kinds: set[str]) -> bool:
-    found = (registry.find(kind, with_broken=True) for kind in kinds)
-    definitions = filter(None, found) if partition.column == "input" else ()
+    definitions = map(registry.find, kinds) if partition.column == "input" else ()
     return is_secret_name(partition.key) or any(
-        is_sensitive_argument(one, partition.key) for one in definitions
+        is_sensitive_argument(one, partition.key) if one else registry.is_incomplete for one in definitions
     )
 
 

@@ -228,27 +228,34 @@ def test_jobs_of_a_partly_imported_module_wait_for_a_worker_that_can_import_it(s
     assert [(job["state"], job["errors"]) for job in stock.jobs()] == [("ready", [])]
 
 
-def test_partly_imported_job_hides_its_sensitive_arguments(stock):
+@pytest.mark.parametrize("line", ["above", "below"])
+def test_job_of_a_module_that_fails_to_import_hides_its_arguments(stock, line):
     tasks = """
         import os
         from django.views.decorators.debug import sensitive_variables
         from django_belay import job
 
+        # above
         @job
         @sensitive_variables("card")
-        def pay(card: str, note: str): ...
-
-        KEY = os.environ["KEY"]
+        def pay(card: str): ...
+        # below
     """
-    stock.write("shop/tasks.py", tasks)
+    stock.write("shop/tasks.py", tasks.replace(f"# {line}", "KEY = os.environ['KEY']"))
+    stock.write("shop/jobs.py", "from django_belay import job\n@job\ndef ship(note: str): ...")
     stock.environment["KEY"] = "key"
-    enqueue = "from shop.tasks import pay; print(pay.enqueue('SECRET', 'visible').id)"
-    job_id = stock.manage("shell", "-v0", "-c", enqueue).stdout.strip()
+    job_id = stock.python(
+        "from shop.tasks import pay; ship.enqueue('visible'); print(pay.enqueue('SECRET').id)"
+    )
     del stock.environment["KEY"]
     shown = stock.manage("belay_jobs", "show", job_id).stdout
-    assert ("visible" in shown, "SECRET" in shown) == (True, False)
-    found = [stock.manage("belay_jobs", "list", f"--search={text}").stdout for text in ("visible", "SECRET")]
-    assert ["shop.pay" in one for one in found] == [True, False]
+    assert ("card" in shown, "SECRET" in shown) == (True, False)
+    terms = ("visible", "SECRET", "card=SECRET")
+    found = [stock.manage("belay_jobs", "list", f"--search={term}").stdout for term in terms]
+    assert [("shop.ship" in one, "shop.pay" in one) for one in found] == [
+        (True, False),
+        *[(False, False)] * 2,
+    ]
 
 
 def test_partly_imported_jobs_wait_although_the_urlconf_imports_them_again(stock):
