@@ -1368,3 +1368,21 @@ def test_step_in_a_task_waits_for_its_quota_and_its_cap(project):
     assert output.splitlines() == ["2 0 3"] * 2
     assert project.notes()[1::2] == ["end"] * 6
     assert sorted(project.notes()[::2]) == [f"start {number}" for number in (0, 0, 1, 1, 2, 2)]
+
+
+def test_task_of_a_module_that_fails_to_import_hides_its_arguments(project):
+    tasks = """
+        from django.views.decorators.debug import sensitive_variables
+
+        KEY = os.environ["KEY"]
+
+        @app.task
+        @sensitive_variables("card")
+        def pay(card): ...
+    """
+    project.environment["KEY"] = "key"
+    create(project, tasks)
+    job_id = call(project, "pay.delay('SECRET'); print(client.list_jobs()[0].id)")
+    del project.environment["KEY"]
+    shown = project.manage_quickly("belay_jobs", "show", job_id).stdout
+    assert ("shop.tasks.pay" in shown, "SECRET" in shown) == (True, False)

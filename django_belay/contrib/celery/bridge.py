@@ -216,6 +216,7 @@ class Bridge(Extension):
                 self._register(self.app.tasks[name])
         except Exception as error:  # The checks and workers report it. It must not break other commands.
             self._import_error = error
+            registry.is_incomplete = True
 
     def _import_tasks(self) -> None:
         _compat.import_task_modules(self.app)
