@@ -91,8 +91,12 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
     # An ancestor that is itself a child may have passed the error on to its own parent.
     intermediate = [job for job in ancestors if job.parent_id]
     ids = own_ids.union(*({job.id, get_first_id(job)} for job in intermediate))
-    copies, clues = _Copies(ids, [child, *intermediate]), list(map(_get_clue, ids))
+    clues = list(map(_get_clue, ids))
     stored = {job.id: list(read(job.id, clues)) for job in ancestors}
+    # If the child has been erased before, only its recorded outcomes still have its messages.
+    outcomes = (data.value for job in ancestors for data in stored[job.id] if data.name.startswith(OUTCOMES))
+    recorded = _list_errors([envelope.decode_or_opaque(one) for one in outcomes], ids)
+    copies = _Copies(ids, [*(job.errors for job in (child, *intermediate)), *recorded])
     has_failed = any(
         may_have_failed(child, job, ((data.name, data.value) for data in stored[job.id]))
         for job in ancestors
@@ -117,13 +121,24 @@ def list_changes(links: Sequence[Job], ancestors: Sequence[Job], read: Reader) -
                 yield job.id, data._replace(value=value)
 
 
+def _list_errors(value: JSON, ids: Container[int]) -> Iterator[JSON]:
+    """Yield the error list of each outcome of the given jobs in a decoded value."""
+    match value:
+        case {"job_id": int(job_id), "errors": errors} if job_id in ids:
+            yield errors
+        case dict() | list():
+            for item in value.values() if isinstance(value, dict) else value:
+                yield from _list_errors(item, ids)
+
+
 class _Copies:
     """Removes the errors of some jobs from an encoded exception."""
 
-    def __init__(self, ids: set[int], jobs: Iterable[Job]) -> None:
+    def __init__(self, ids: set[int], error_lists: Iterable[JSON]) -> None:
         self._ids = ids
-        texts = (entry.get(key) for job in jobs for entry in list_entries(job.errors) for key in _TEXT_KEYS)
-        self._messages = {one for one in texts if isinstance(one, str) and len(one) >= _MIN_MESSAGE_LENGTH}
+        entries = (entry for errors in error_lists for entry in list_entries(errors))
+        texts = {text for entry in entries for key in _TEXT_KEYS if isinstance(text := entry.get(key), str)}
+        self._messages = {text for text in texts.difference(_CODES) if len(text) >= _MIN_MESSAGE_LENGTH}
 
     def erase(self, data: dict[str, JSON]) -> JSON:
         if ENCRYPTED_MARKER in data:  # It can only be erased as a whole.
@@ -131,26 +146,25 @@ class _Copies:
         match data:
             case {"type": type_name, "attributes": {"job_id": ["int", job_id]}} if type_name in _JOB_ERRORS:
                 return _erase_exception(data) if int(job_id) in self._ids else data
-        attributes = {
-            name: self._erase_attribute(value) for name, value in data.get("attributes", {}).items()
-        }
+        attributes = {name: self._erase_copies(value) for name, value in data.get("attributes", {}).items()}
         message = ERASED_MARKER if self._is_copy(data["message"]) else data["message"]
         return {**data, "message": message, "attributes": attributes}
 
-    def _erase_attribute(self, value: JSON) -> JSON:
+    def _erase_copies(self, value: JSON) -> JSON:
         match value:
             case ["str", text] if self._is_copy(json.loads(text)):
                 return _erase_attribute(value)
             case ["exception", data]:
                 return ["exception", self.erase(data)]
             case [tag, list(items)]:
-                return [tag, list(map(self._erase_attribute, items))]
+                return [tag, list(map(self._erase_copies, items))]
         return value
 
     def _is_copy(self, text: str) -> bool:
-        if named := find_named_jobs(text):  # Another job may have failed with the same message.
-            return not self._ids.isdisjoint(named)
-        return any(message in text for message in self._messages)
+        named = set(find_named_jobs(text))
+        # A text that names another job is about that job, which may have failed with the same message.
+        is_quote = any(one in text and named.issubset(find_named_jobs(one)) for one in self._messages)
+        return is_quote or not named.isdisjoint(self._ids)
 
 
 def _erase_entries(errors: JSON) -> JSON:
@@ -183,7 +197,8 @@ def _erase_record(value: JSON, ids: Container[int], erase: Callable[[dict[str, J
 def _erase_exception(data: dict[str, JSON]) -> JSON:
     """Keep an exception's classes and the shape of its attributes, so that a retry can still handle it.
 
-    ``stored_exceptions.py`` has the format. An encrypted one has no attributes, unless it is a ``JobError``.
+    ``stored_exceptions.py`` has the format. An encrypted one loses its attributes, but a ``JobError`` gets
+    its ``job_id`` and one erased entry in ``errors``.
     """
     attributes = data.get("attributes", {})
     if ENCRYPTED_MARKER in data and data["type"] in _JOB_ERRORS and "jobs" in data:

@@ -68,14 +68,14 @@ def read_job_error(
 def protect_exception(data: dict[str, JSON], keys: Sequence[Key], *, is_secret: bool) -> dict[str, JSON]:
     """Return what to store for an encoded exception. It is also secret if it holds another job's decrypted errors.
 
-    If it has the errors of other jobs, their IDs and its classes are plain. Erasing one of those jobs needs them.
+    Its classes and the IDs of the jobs that it names stay plain, because erasing one of those jobs needs them.
     """
     text = dumps(data)
     if not is_secret and rb"\"%s\"" % ENCRYPTED_MARKER.encode() not in text:
         return data
     jobs = find_named_jobs(text.decode())
-    for_erasure = {"jobs": jobs, "classes": data["classes"]} if jobs else {}
-    return {"type": data["type"], "message": PLACEHOLDER, **for_erasure, **encrypt(text, keys)}
+    plain = {"type": data["type"], "message": PLACEHOLDER, "classes": data["classes"]}
+    return plain | ({"jobs": jobs} if jobs else {}) | encrypt(text, keys)
 
 
 def read_exception(stored: dict[str, JSON], keys: Sequence[Key]) -> dict[str, JSON]:

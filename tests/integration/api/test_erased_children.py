@@ -432,3 +432,50 @@ def test_retried_parent_reads_the_errors_of_its_other_children(encrypted, other)
         "succeeded",
         list(map(list, zip(ids, messages, strict=True))),
     )
+
+
+@job(kind="erased.raises", max_attempts=1)
+def raises(message: str):
+    raise ValueError(message)
+
+
+def copies_in_a_step(ctx, message):
+    """Let a step raise the bare message of a child's error, and return what the job catches."""
+    try:
+        ctx.call(raises, message)
+    except JobError as error:
+        copy = get_message(error)
+
+    def decline():
+        raise Declined(copy)
+
+    try:
+        step(decline, max_attempts=1)()
+    except Declined as error:
+        return error.code
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("No mailbox for Ada.", "$erased"),
+        ("Job 9000 (print) has no mailbox for Ada.", "$erased"),
+        ("budget_exceeded", "budget_exceeded"),
+    ],
+)
+def test_copied_message_is_erased_unless_it_is_a_code(message, expected):
+    parent = start(lambda ctx: [copies_in_a_step(ctx, message), do_in_retry("rest")][0], max_attempts=1)
+    client.list_jobs(kind="erased.raises")[0].erase_payload()
+    parent.retry()
+    assert (finish(parent), parent.result()) == ("succeeded", expected)
+
+
+def test_second_erasure_finds_the_message_in_the_recorded_outcome():
+    parent = start(lambda ctx: [copies_in_a_step(ctx, "No mailbox for Ada."), ctx.wait_signal("never")])
+    [child] = client.list_jobs(kind="erased.raises")
+    child.erase_payload()
+    parent.cancel()
+    steps = storage_for_client().storage.get_steps
+    assert any(b"for Ada" in one.value for one in steps(parent.id) if one.name.startswith("$failed"))
+    child.erase_payload()
+    assert not any(b"for Ada" in one.value for one in steps(parent.id) if one.name.startswith("$failed"))
