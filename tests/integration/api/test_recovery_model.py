@@ -15,6 +15,7 @@ and ``BELAY_NEW_RELEASE`` name other commits to compare.
 
 import os
 import random
+import re
 from uuid import uuid4
 
 import psycopg
@@ -36,7 +37,7 @@ from tests.integration.api.recovery.incidents import IncidentSimulation
 from tests.integration.api.recovery.simulations import SagaSimulation, Simulation
 from tests.integration.api.recovery.stops import LEASE_S, StopSimulation, sweep_if_wanted
 from tests.integration.api.recovery.workers import LockstepExecutor, get_mortal_storage
-from tests.prerequisites import missing_tool
+from tests.prerequisites import ROOT, missing_tool
 
 MERGE_SEEDS, RELEASE_SEEDS = (0, 1, 2), 15
 #: Seed 19 repeats a charge that has moved, and seed 423 stops a task whose call is waiting for the job's thread.
@@ -55,6 +56,15 @@ MERGE_STOP_SEEDS, RELEASE_STOP_SEEDS = (0, 83), (30,)
 #: Seed 4 adds a guarded step before one that has read its attempt, and seed 21 refreshes a new instance, which
 #: ``replay()`` must then restore. Seed 26 saves a new instance in ``ctx.step()``.
 MERGE_COMPARISON_SEEDS = (4, 21, 26)
+#: The seeds below 500 that show a breaking change, with the first line that differs and the changelog's sentence.
+WAITS_FOR_UNDOS = (
+    "A parent, a dependent and the next job with the same unique key wait for a failed job's undos."
+)
+ACCEPTED_DIFFERENCES = {
+    97: ("+job 1 is awaiting", WAITS_FOR_UNDOS),
+    164: ("-job 3 is failed: JobFailed", WAITS_FOR_UNDOS),
+    486: ("+job 1 runs its finally block", "After a retry by ID, a step in `finally` runs again"),
+}
 
 
 def list_seeds(for_merge, for_release=()):
@@ -175,7 +185,12 @@ def comparison(empty_database, tmp_path_factory, pytestconfig):
         missing_tool(pytestconfig, str(error))
 
 
-@pytest.mark.parametrize("seed", list_seeds(MERGE_COMPARISON_SEEDS))
+@pytest.mark.parametrize("seed", list_seeds(MERGE_COMPARISON_SEEDS, ACCEPTED_DIFFERENCES))
 def test_previous_release_agrees(comparison, seed):
-    if difference := comparison.find_difference(seed):
+    difference = comparison.find_difference(seed)
+    if seed in ACCEPTED_DIFFERENCES:
+        line, sentence = ACCEPTED_DIFFERENCES[seed]
+        assert re.findall(r"^[-+]\w.*", difference or "", re.MULTILINE)[:1] == [line], difference
+        assert sentence in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    elif difference:
         pytest.fail(difference, pytrace=False)
