@@ -51,6 +51,8 @@ if os.environ.get("BELAY_TEST_STORAGE") == "journal":
             "validated_filesystem": True,
         },
     }
+    if "BELAY_TEST_LEASE_TTL" in os.environ:
+        BELAY["LEASE_TTL"] = float(os.environ["BELAY_TEST_LEASE_TTL"])
     DATABASES = with_belay_index(DATABASES, BELAY["STORAGE"]["OPTIONS"]["directory"])
     DATABASE_ROUTERS = ["django_belay.routers.BelayRouter"]
 INSTALLED_APPS = [

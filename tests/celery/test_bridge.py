@@ -326,7 +326,7 @@ def test_erasing_by_tag_covers_a_chords_body_and_tasks_that_predate_tags(project
         chord([read.s(7), read.s(9)], copy.si("unrelated"))()
         """,
     )
-    project.start_worker()
+    project.start_worker("--concurrency=1")  # So that the task of customer 9 ends the last header.
     project.until(lambda: all(job["state"] == "succeeded" for job in project.jobs()))
     if is_tagged_later:
         (project.path / "no-tags").unlink()

@@ -229,8 +229,9 @@ def journal_site(path: Path, **options: Any) -> Iterator[dict[str, Any]]:
     options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory), **options}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
     with (
-        # A new owner reclaims no job for one LEASE_TTL, and this process may be the one that starts it.
-        override_settings(BELAY={**belay, **storage, "LEASE_TTL": FAST["LEASE_TTL"]}),
+        override_settings(BELAY={**belay, **storage}),
+        # For an owner that this process starts, which reclaims no job during its first lease.
+        mock.patch.dict(os.environ, BELAY_TEST_LEASE_TTL=str(FAST["LEASE_TTL"])),
         mock.patch("django_belay.db.is_test_run", return_value=False),
     ):
         try:

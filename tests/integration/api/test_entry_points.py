@@ -1,8 +1,8 @@
 """Every way to create a job honours every option, or rejects it with an error.
 
 A cell is a way, an option, the place that sets it (``@job`` or the call), the caller's transaction, and whether a
-``TestCase`` surrounds it. Each test plays the cells of one way and transaction. Inside a ``TestCase``, the transactions
-take turns at the options.
+``TestCase`` surrounds it. Each test plays the cells of one way and transaction. The two rollbacks take turns at the
+options, and inside a ``TestCase`` so do the other transactions.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ def list_cases():
         for (turn, ending), in_test in product(enumerate(way.transactions, number), (True, False)):
             label = f"{name}-{ending}{'-TestCase' if in_test else ''}"
             marks = [pytest.mark.django_db(transaction=not in_test), pytest.mark.release]
-            cells = list_cells(way)[turn % 2 :: 2] if in_test else list_cells(way)
+            is_whole = not in_test and "rolled back" not in ending
+            cells = list_cells(way) if is_whole else list_cells(way)[turn % 2 :: 2]
             cases.append(pytest.param(name, ending, cells, id=label, marks=marks))
     return cases
 

@@ -38,7 +38,8 @@ def get_outcomes(handles):
 def test_in_a_worker(start_worker):
     worker, handles = start_worker(), []
     for job, _ in TABLE:  # One at a time, because SQLite cannot wait for a lock while a cursor is open.
-        handles.append(job.enqueue())
+        with transaction.atomic():  # Otherwise the outbox gets its row while the job may be running.
+            handles.append(job.enqueue())
         eventually(lambda: handles[-1].refresh().state in ("succeeded", "failed"), what=lambda: worker.log)
     assert get_outcomes(handles) == EXPECTED
 
