@@ -69,8 +69,8 @@ class Bench(samples.Bench):
         self.kill_worker()
         drain(with_scheduled=True)  # Any cleanup that the sweeper had yet to enqueue.
 
-    def judge(self, is_strict):
-        super().judge(is_strict=True)  # The runner's other mode expects a job to continue past a mismatch.
+    def judge(self):
+        super().judge()
         self.api.faults.clear()
         clean = {run["name"]: run for run in self.runs if run["fault"] == "none"}
         # These go wrong whenever they resume, even after an automatic retry.
