@@ -146,8 +146,8 @@ ENQUEUE = """
     catalog.enqueue(datetime(2025, 2, 1, tzinfo=ZoneInfo("Europe/Oslo")))
 
     from django_belay import rates
-    from school.jobs import alumnus, dictation, enroll, exam, excuse, refer, remind, roll, tutor
-    for function in (alumnus, dictation, enroll, exam, excuse, roll):
+    from school.jobs import alumnus, appeal, dictation, enroll, exam, excuse, refer, remind, roll, tutor
+    for function in (alumnus, appeal, dictation, enroll, exam, excuse, roll):
         function.enqueue()
     client.send("enroll", "secret message", key="greeting")
     client.find("enroll").signal("form", "secret signal")

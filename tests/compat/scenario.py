@@ -1025,6 +1025,7 @@ SCHOOL_JOBS = """
     import django_belay
     from django.db import transaction
     from django_belay import Cost, approvals, step
+    from django_belay.exceptions import JobFailed
     from shop.jobs import note, version, wait_for
 
     job = partial(django_belay.job, queue="school")
@@ -1132,6 +1133,19 @@ SCHOOL_JOBS = """
     @job
     def notice():
         return notify()
+
+    @job(max_attempts=1)
+    def petition():
+        raise LookupError(f"secret refusal {version()}")
+
+    @job(encrypted=True)
+    def appeal(ctx):
+        try:
+            ctx.step("petition", lambda: ctx.call(petition))
+        except JobFailed as error:
+            refusal = error.errors[-1]["error"]
+        ctx.sleep("nap", 3600)
+        return [refusal, version()]
 
     @job
     def referral(name: str):

@@ -239,6 +239,7 @@ REPORT_LIBRARY = """
 REPORT_SCHOOL = f"""
     import datetime, json
     from django_belay import rates
+    from django_belay.db import storage_for_client
     from django_belay.exceptions import PayloadErased
     def get_outcome(handle):
         try:
@@ -249,10 +250,17 @@ REPORT_SCHOOL = f"""
     results = {{}}
     for kind in (
         "enroll", "grade", "tutor", "dictation", "lecture", "seminar", "remind", "excuse", "roll", "exam", "notice",
-        "alumnus", "referral",
+        "alumnus", "referral", "appeal",
     ):
         results[kind] = [get_outcome(handle) for handle in reversed(client.list_jobs(kind=f"school.{{kind}}"))]
-    [enroll] = client.list_jobs(kind="school.enroll")
+    [enroll], [appeal] = (client.list_jobs(kind=f"school.{{kind}}") for kind in ("enroll", "appeal"))
+    def is_refusal_stored():
+        steps = storage_for_client().storage.get_steps(appeal.id)
+        return any(b'"$enc"' in one.value for one in steps if one.name.startswith("$failed:"))
+
+    results["refusal"] = [is_refusal_stored()]
+    client.list_jobs(kind="school.petition")[0].erase_payload()
+    results["refusal"].append(is_refusal_stored())
     month = {scenario.WRITTEN_AT.date()!r}
     print(json.dumps({{
         **results,
@@ -631,6 +639,8 @@ def check_school(project):
         "notice": ["paused"],  # The crash lost its callback.
         "alumnus": ["erased"],
         "referral": ["erased"],  # A job with the tag enqueued it.
+        "appeal": [["secret refusal old", "new"]],
+        "refusal": [True, False],  # Before and after its job is erased.
     }
     assert sorted(note.removeprefix("taught ") for note in project.notes() if note.startswith("taught ")) == [
         "call b spring", "coach 7 3", "dictate 2", "lapsed", "lecture", "patient", "seminar",
