@@ -194,6 +194,11 @@ def find_named_jobs(text: str) -> list[int]:
     return list(dict.fromkeys(map(int, re.findall(r"Job (\d{1,19}) \(", text))))
 
 
+def without_job_errors(text: str, error: str) -> str:
+    """Return a text without the messages that ``job_error()`` has composed from the text of an error."""
+    return re.sub(r"Job \d+ \([^()]+\) [^:]{1,60}: (?:[\w.<>]+: )?" + re.escape(error), "", text)
+
+
 def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:
     """Return a copy of an error entry that is valid for ``jsonb``, has secrets masked and is size-limited."""
     if isinstance(encrypted := entry.get(ENCRYPTED_MARKER), str) and _CIPHERTEXT.fullmatch(encrypted):

@@ -18,7 +18,12 @@ from typing import Final, Literal, NamedTuple
 from django_belay.contract import envelope
 from django_belay.contract.doom import DOOMED
 from django_belay.contract.encryption import ENCRYPTED_MARKER
-from django_belay.contract.error_entry import find_named_jobs, get_automatic_reason, list_entries
+from django_belay.contract.error_entry import (
+    find_named_jobs,
+    get_automatic_reason,
+    list_entries,
+    without_job_errors,
+)
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
@@ -161,10 +166,10 @@ class _Copies:
         return value
 
     def _is_copy(self, text: str) -> bool:
-        named = set(find_named_jobs(text))
-        # A text that names another job is about that job, which may have failed with the same message.
-        is_quote = any(one in text and named.issubset(find_named_jobs(one)) for one in self._messages)
-        return is_quote or not named.isdisjoint(self._ids)
+        if not self._ids.isdisjoint(find_named_jobs(text)):
+            return True
+        # Another job may have failed with the same message.
+        return any(one in without_job_errors(text, one) for one in self._messages if one in text)
 
 
 def _erase_entries(errors: JSON) -> JSON:

@@ -479,3 +479,34 @@ def test_second_erasure_finds_the_message_in_the_recorded_outcome():
     assert any(b"for Ada" in one.value for one in steps(parent.id) if one.name.startswith("$failed"))
     child.erase_payload()
     assert not any(b"for Ada" in one.value for one in steps(parent.id) if one.name.startswith("$failed"))
+
+
+@pytest.mark.parametrize(
+    ("template", "other", "stays"),
+    [
+        ("{copy} Then: {error}", "Bob C", False),
+        ("{error} Before: {copy}", "Bob C", False),
+        ("{error} Before: {copy}", "Ada B", False),
+        ("Then: {error}", "Ada B", True),
+    ],
+)
+def test_message_stays_only_as_another_childs_error(template, other, stays):
+    def greet_both(ctx):
+        copy = describe_failure(ctx, "Ada B")
+        try:
+            ctx.call(greet, other)
+        except JobError as error:
+            raise Declined(template.format(copy=copy, error=error)) from None
+
+    def main(ctx):
+        try:
+            step(greet_both, max_attempts=1)(ctx)
+        except Declined as error:
+            text = error.code
+        do_in_retry("rest")
+        return text
+
+    parent = start(main, max_attempts=1)
+    client.list_jobs(kind="erased.greet")[-1].erase_payload()
+    parent.retry()
+    assert (finish(parent), "Ada B" in parent.result()) == ("succeeded", stays)
